@@ -55,6 +55,8 @@ SHARDS_MAX = 4096
 With seven replicas each, so many shards take under 3 MB of the metadata. Together with the largest table of users, that
 still fits into one frame between nodes.
 """
+SHARD_ID_MAX = (1 << 16) - 1
+"""The highest id of a shard, because a session id has 16 bits for it. Each attempt to split a shard uses two ids."""
 
 
 def cluster_id_in_realm(cluster: ClusterId, realm: str) -> ClusterId:

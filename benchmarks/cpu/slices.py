@@ -26,7 +26,7 @@ PUTS_PER_ENTRY = 1_000
 def slices_us(records: LmdbRecords) -> list[int]:
     """Writes `KEYS` new keys, and returns the CPU time of every flush slice in microseconds, sorted."""
     ranges, term = ((Slot(0), Slot(SLOT_COUNT)),), Term(1)
-    StateMachine.create(records, shard=ShardId(1), ranges=ranges, epoch=1, index=Index(1), term=term, configuration=b"")
+    StateMachine.create(records, shard=ShardId(1), ranges=ranges, index=Index(1), term=term, configuration=b"")
     machine, keys, taken = StateMachine(records, KvLimits()), keys_of(KEYS), []
     random.Random(SEED).shuffle(keys)
     for at in range(0, KEYS, PUTS_PER_ENTRY):

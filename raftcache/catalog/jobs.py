@@ -22,7 +22,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.catalog.restore import RestoreSpec
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import NodeId, ShardId, Slot
 
 HISTORY_MAX: Final = 100
 """The number of ended jobs that the cluster metadata keeps. It applies to operators' jobs and to automatic jobs
@@ -62,6 +62,18 @@ class ReplicaChangeSpec(Struct, frozen=True, tag="replicas"):
         if self.target is not None:
             return f"move shard {self.shard} from {name_of(self.node)} to {name_of(self.target)}"
         return f"{self.action} a replica of shard {self.shard} on {name_of(self.node)}"
+
+
+class SplitSpec(Struct, frozen=True, tag="split"):
+    """The spec of a job that splits a shard into two new ones while it serves."""
+
+    shard: ShardId
+    at: Slot
+    """The first slot of the second new shard. The first new shard gets the slots below it."""
+
+    def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `split shard 3 at slot 4096`. It names no nodes."""
+        return f"split shard {self.shard} at slot {self.at}"
 
 
 class DrainSpec(Struct, frozen=True, tag="drain"):
@@ -145,6 +157,7 @@ class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
 
 JobSpec = (
     ReplicaChangeSpec
+    | SplitSpec
     | DrainSpec
     | UndrainSpec
     | LabelSpec
@@ -216,6 +229,8 @@ class Job:
     total: int = 1
     note: str = ""
     """What an open job is waiting for, or why a job was cancelled or has failed."""
+    retries: int = 0
+    """How often the job has had to begin again. Only a split does that, with new shards each time."""
 
     @property
     def kind(self) -> str:

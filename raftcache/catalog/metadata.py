@@ -7,7 +7,7 @@ or none of it. Each change adds one to the document's epoch, and is stored and s
 Rules of this file:
 - the functions are pure: they return a new document, or raise `PreconditionFailed` with the reason why the change is
   refused;
-- the id of a replica or job is never used again, not even after a cancel;
+- the id of a shard, replica or job is never used again, not even after a cancel;
 - the metadata says where to look and what is wanted. A Raft group's log decides who its members are, and a shard's
   state machine decides which slots it owns.
 
@@ -117,7 +117,9 @@ class ShardMetadata:
 
     shard: ShardId
     ranges: tuple[tuple[Slot, Slot], ...]
-    """The half-open ranges `[lo, hi)` of hash slots that the shard owns. The catalog owns none."""
+    """The half-open ranges `[lo, hi)` of hash slots that the shard owns. The catalog owns none, and neither does a
+    shard that a split is still filling or has closed.
+    """
     replicas: tuple[ReplicaMetadata, ...]
     """The shard's replicas. The first one is the preferred leader."""
     change: ShardChange | None = None
@@ -160,6 +162,8 @@ class ClusterMetadata:
     shards: dict[ShardId, ShardMetadata] = field(default_factory=dict)
     next_replica: int = 1
     """The id that the next new replica gets."""
+    next_shard: int = 1
+    """The id that the next new shard gets. A shard with a lower id that is not listed is gone for good."""
     next_change: int = 1
     """The id that the next job gets, or the next membership change that has no job."""
     session_limits: dict[str, int] = field(default_factory=dict)
@@ -239,6 +243,10 @@ class ClusterMetadata:
         """Returns the slot ranges of each shard that owns slots."""
         return [shard.ranges for shard in self.shards.values() if shard.ranges]
 
+    def owners(self) -> dict[ShardId, SlotRanges]:
+        """Returns the slot ranges of each shard that owns slots, by its id."""
+        return {number: shard.ranges for number, shard in self.shards.items() if shard.ranges}
+
     def slot_table(self) -> list[ShardId]:
         """Returns a list, indexed by hash slot, of the shard that owns each of the 16384 slots. An unowned slot has
         -1.
@@ -257,6 +265,7 @@ class ClusterMetadata:
             format=self.feature_level,
             cluster=self.cluster,
             next_replica=self.next_replica,
+            next_shard=self.next_shard,
             next_change=self.next_change,
             session_limits=self.session_limits,
             settings=non_default_values(self.settings),
@@ -290,6 +299,7 @@ class ClusterMetadata:
             nodes={node.node: node for node in document.nodes},
             shards={shard.shard: shard for shard in document.shards},
             next_replica=document.next_replica,
+            next_shard=document.next_shard,
             next_change=document.next_change,
             session_limits=document.session_limits,
             settings=convert(document.settings, ClusterSettings),
@@ -313,6 +323,7 @@ class _Document(_Header):
 
     cluster: ClusterId
     next_replica: int
+    next_shard: int
     next_change: int
     session_limits: dict[str, int]
     settings: dict[str, bool | int]
@@ -375,6 +386,7 @@ def initial_metadata(
         nodes=listed,
         shards=placed,
         next_replica=next_replica,
+        next_shard=shards + 1,
         session_limits=session_limits or {},
         feature_level=feature_level,
     )

@@ -45,10 +45,14 @@ class ClusterSettings:
     """
     balance_pin_ms: int = DAY_MS
     """How long balancing leaves a shard's replicas alone after an operator has placed one of them."""
+    split_retention_ms: int = 10 * MINUTE_MS
+    """How long a shard that was split is kept. It tells clients whether their last writes to it took effect, and has
+    the changes that slow watchers still need. Its data takes disk space for as long.
+    """
     jobs_moves_max: int = 8
     """The maximum number of replica moves that run at once in the cluster. With 0, no new move begins."""
     jobs_bytes_per_second: int = 0
-    """The limit on the rate at which replica moves send snapshots. With 0, only each node's own limit applies."""
+    """The limit on the rate at which replica moves and splits copy data. With 0, only each node's own limit applies."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -112,6 +116,7 @@ SETTINGS: Final = {
     "balance.leaders": _SettingFormat("balance_leaders"),
     "balance.after": _SettingFormat("balance_after_ms", "ms", 1_000, DAY_MS),
     "balance.pin": _SettingFormat("balance_pin_ms", "ms", 0, YEAR_MS),
+    "split.retention": _SettingFormat("split_retention_ms", "ms", 1_000, DAY_MS),
     "jobs.moves-max": _SettingFormat("jobs_moves_max", "", 0, 256),
     "jobs.bytes-per-second": _SettingFormat("jobs_bytes_per_second", "bytes", 0, TIB),
 }

@@ -1,18 +1,18 @@
-"""The membership change that a shard has in progress. It stays in the cluster metadata until the shard's Raft group has
-made it.
+"""The change that a shard has in progress: one of its members, or its part in a split. It stays in the cluster metadata
+until the shard's Raft group has made it.
 
     `ShardMetadata.change` ──► the shard's leader takes step after step ──► the metadata records the new members
 
 Rules of this file:
 - a change says what is wanted, never how far it is. Progress is read from the group's log and the metadata at each
   step, so a new leader continues where the last one stopped;
-- a shard has at most one change, and the shard's leader carries it out (`Reconciler`);
+- a shard has at most one change, and the shard's leader carries it out (`Reconciler`, `Splitter`);
 - ids are never used again.
 """
 
 from msgspec import Struct
 
-from raftcache.ids import NO_REPLICA, ReplicaId
+from raftcache.ids import NO_REPLICA, ReplicaId, ShardId, Slot
 
 
 class ReplicaChange(Struct, frozen=True, tag="replicas"):
@@ -48,19 +48,62 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
         return ", ".join(parts)
 
 
-class NewShard(Struct, frozen=True, tag="new-shard"):
-    """Marks, in the cluster metadata, a shard that was added to a running cluster and whose Raft group has not started
-    yet. It names the replica that starts the group as its only voter.
+class Split(Struct, frozen=True, tag="split"):
+    """Marks, in the cluster metadata, a shard that is being split into two new shards, its children. The shard keeps
+    its slots there until both children serve them.
     """
 
-    founder: ReplicaId
-    """The replica that starts the Raft group as its only voter."""
-    id: int = 0
+    first_child: ShardId
+    """The child that gets the slots below `at`. The second child has the next id. This id also identifies the split."""
+    at: Slot
+    """The first slot of the second child."""
+    id: int
+    """The id of the job that this split belongs to."""
+    cancelled: bool = False
+    """Whether the shard's leader is asked to abort the split. It may be too late for that."""
+
+    @property
+    def children(self) -> tuple[ShardId, ShardId]:
+        """The two new shards, in the order of their slots."""
+        return self.first_child, ShardId(self.first_child + 1)
 
     def describe(self) -> str:
         """Returns a description of the change for operators."""
-        return f"new shard, which begins with replica {self.founder}"
+        split = f"split at slot {self.at} into shards {self.first_child} and {self.first_child + 1}"
+        return f"cancel: no longer to be {split}" if self.cancelled else split
 
 
-ShardChange = ReplicaChange | NewShard
-"""The membership change that a shard has in progress. The tag of its class is stored with it."""
+class NewShard(Struct, frozen=True, tag="new-shard"):
+    """Marks, in the cluster metadata, a shard that a split has created and that has no slots yet. All its listed
+    replicas start its Raft group together.
+    """
+
+    parent: ShardId
+    """The shard that is being split."""
+    id: int
+    """The id of the job that splits it."""
+
+    def describe(self) -> str:
+        """Returns a description of the change for operators."""
+        return f"new shard, split from shard {self.parent}"
+
+
+class ClosedShard(Struct, frozen=True, tag="closed"):
+    """Marks, in the cluster metadata, a shard whose slots have gone to its two children. It is kept for the time of the
+    setting `split.retention`, to answer retried writes and to serve watchers that are behind.
+    """
+
+    slots: tuple[Slot, Slot]
+    """The half-open range of slots that the shard had."""
+    first_child: ShardId
+    """The child that got the lower slots. The second child has the next id."""
+    id: int
+    """The id of the job that has split the shard."""
+
+    def describe(self) -> str:
+        """Returns a description of the shard's state for operators."""
+        return f"was split into shards {self.first_child} and {self.first_child + 1}, and will be removed"
+
+
+ShardChange = ReplicaChange | Split | NewShard | ClosedShard
+"""The change that a shard has in progress. The tag of its class is stored with it."""

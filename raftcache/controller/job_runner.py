@@ -13,7 +13,8 @@ from typing import Final
 
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.jobs import DrainSpec, Job
-from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.metadata import ClusterMetadata, NodeState
+from raftcache.catalog.shard_change import ClosedShard
 from raftcache.controller.balancer.balancer import ReceiverInfo
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
@@ -36,6 +37,9 @@ SILENT_ELECTIONS: Final = 3
 """The number of election timeouts after which an unreachable node is assumed to lead no shard, so that its drain can
 finish.
 """
+
+LEAVING_RETENTION_MS: Final = 30_000
+"""How long a shard that was split is kept at most if it delays the removal of a node. Clients retry for less time."""
 
 COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
 """The RPC that asks a draining node how many shards it still leads. The request is the id of the drain job."""
@@ -90,6 +94,8 @@ class JobRunner:
         """
         self._leading: dict[tuple[int, NodeId], int] = {}
         """The number of shards that a draining node still leads, by `(job id, node)`."""
+        self._closed_since_ns: dict[ShardId, int] = {}
+        """For each listed shard that a split has closed, the monotonic time at which that was first seen."""
         self._idle_inputs: tuple[int, NodeConditions] | None = None
         """The metadata epoch and node conditions with which no job could advance. Jobs are not examined again until one
         of them changes.
@@ -165,7 +171,23 @@ class JobRunner:
             space=receivers.space,
             blocked=receivers.blocked,
             blocked_for_long=self._blocked_for_long(metadata, receivers.blocked, now_ns),
+            retention_over=self._retention_over(metadata, now_ns),
         )
+
+    def _retention_over(self, metadata: ClusterMetadata, now_ns: int) -> set[ShardId]:
+        """Returns the shards that a split has closed, and that this leader has seen closed for the time of the setting
+        `split.retention`. No wall clock is used, so a wrong one cannot remove a shard early.
+        """
+        before, self._closed_since_ns, over = self._closed_since_ns, {}, set()
+        for shard in metadata.shards.values():
+            if isinstance(shard.change, ClosedShard):
+                since_ns = self._closed_since_ns[shard.shard] = before.get(shard.shard, now_ns)
+                retention_ms = metadata.settings.split_retention_ms
+                if any(metadata.nodes[placed.node].state is NodeState.LEAVING for placed in shard.replicas):
+                    retention_ms = min(retention_ms, LEAVING_RETENTION_MS)
+                if now_ns - since_ns >= retention_ms * MS:
+                    over.add(shard.shard)
+        return over
 
     def _blocked_for_long(
         self, metadata: ClusterMetadata, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int

@@ -148,8 +148,7 @@ class QuotaAllocator:
         """Ends the round and allocates quota, once all shards have reported or all nodes have responded."""
         if round_ is not self._round or round_.allocating or (round_.awaited and len(round_.reports) < round_.shards):
             return
-        shards = self._registry.metadata.shards.values()
-        slots = {shard.shard: sum([hi - lo for lo, hi in shard.ranges]) for shard in shards if shard.ranges}
+        slots = {shard: sum([hi - lo for lo, hi in ranges]) for shard, ranges in self._registry.owners.items()}
         reports = newest_by_shard([report for report in round_.reports if report.shard in slots])
         if len(reports) == len(slots) or not round_.awaited:
             round_.allocating = True

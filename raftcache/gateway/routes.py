@@ -5,7 +5,7 @@ information comes from the node's copy of the cluster metadata and from what its
 may be stale. That is safe: each shard's own state machine and log decide, and a wrong route ends in a definite error.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -14,6 +14,7 @@ from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.watch_position import SlotRanges
 
 
 class LeaderHint(NamedTuple):
@@ -122,17 +123,22 @@ class MetadataRoutes:
     def __init__(
         self,
         metadata: Callable[[], ClusterMetadata],
+        owners: Callable[[], Mapping[ShardId, SlotRanges]],
         slot_owners: Callable[[], Sequence[ShardId]],
         leader_node: Callable[[ShardId], NodeId | None],
         this_node: NodeId,
         realm: str = "",
     ) -> None:
+        """Creates the routes from functions that return the node's current knowledge. `owners` gives the slots of each
+        shard that has any, and `slot_owners` the shard of each slot. After a split, both may be ahead of `metadata`.
+        """
+        self._owners = owners
         self._realm = realm
         self._metadata = metadata
         self._slot_owners = slot_owners
         self._leader_node = leader_node
         self._this_node = this_node
-        self._table: tuple[ClusterMetadata, list[NodeId | None], RoutingTable] | None = None
+        self._table: tuple[ClusterMetadata, dict[ShardId, NodeId | None], RoutingTable] | None = None
         """The last routing table, after the metadata and the leaders from which it was built."""
         self._named: NamespaceList | None = None
         """The list of namespaces from which `_names` was built."""
@@ -146,13 +152,9 @@ class MetadataRoutes:
     def table(self) -> RoutingTable:
         """Returns the current routing table. It is rebuilt only if the cluster metadata or a leader has changed."""
         metadata = self._metadata()
-        leaders = list(map(self._leader_node, metadata.shards))
+        leaders = {shard: self._leader_node(shard) for shard in self._owners()}
         if self._table is None or self._table[0] is not metadata or self._table[1] != leaders:
-            self._table = (
-                metadata,
-                leaders,
-                self._build_table(metadata, dict(zip(metadata.shards, leaders, strict=True))),
-            )
+            self._table = metadata, leaders, self._build_table(metadata, leaders)
         return self._table[2]
 
     def _build_table(self, metadata: ClusterMetadata, leaders: dict[ShardId, NodeId | None]) -> RoutingTable:
@@ -161,13 +163,12 @@ class MetadataRoutes:
         """
         shards = tuple(
             ShardRoute(
-                shard.shard,
-                shard.ranges,
-                leaders[shard.shard] or NodeId(0),
-                tuple(replica.node for replica in shard.replicas if replica.membership != "joining"),
+                shard,
+                ranges,
+                leaders[shard] or NodeId(0),
+                tuple(replica.node for replica in metadata.shards[shard].replicas if replica.membership != "joining"),
             )
-            for _, shard in sorted(metadata.shards.items())
-            if shard.ranges
+            for shard, ranges in sorted(self._owners().items())
         )
         nodes = tuple(
             NodeRoute(node.node, node.name, node.client_address) for _, node in sorted(metadata.nodes.items())
@@ -182,8 +183,7 @@ class MetadataRoutes:
 
     def owns_slots(self, shard: ShardId) -> bool:
         """Returns whether the shard owns any slots according to this node's cluster metadata."""
-        found = self._metadata().shards.get(shard)
-        return found is not None and bool(found.ranges)
+        return shard in self._owners()
 
     def slot_owners(self) -> Sequence[ShardId]:
         """Returns the owning shard of each slot according to this node's cluster metadata, with -1 for a slot without

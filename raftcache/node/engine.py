@@ -74,6 +74,8 @@ from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
 from raftcache.shard.rpc import messages as rpcs
+from raftcache.shard.split.copy import SplitContext
+from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.backups import BackupCopies
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
@@ -139,6 +141,22 @@ class Engine:
         )
         self.leader_transfers = LeaderTransfers(env, self.registry, self.ready_queue, self.log, self.space_guard)
         self.lifecycle = ReplicaLifecycle(env, self.registry, self.ready_queue, self.log, self.pending)
+        self._build_background_work(save_metadata, files)
+        self.misaddressed_messages = 0
+        """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
+        not on the node that they came from.
+        """
+        self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
+        self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
+        self._unapplied_bytes = 0
+        """The sum of `Replica.unapplied_bytes` over the replicas with work. It is valid only while they are stepped."""
+        self._closed = False
+
+    def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
+        """Builds the components that maintain the replicas, such as checkpoints, repairs, splits and the controller.
+        The arguments are those of the constructor.
+        """
+        env = self._env
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.flusher = Flusher(env, self.registry, self.lifecycle)
@@ -165,23 +183,24 @@ class Engine:
         )
         self.page_gc = PageGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
+        self.splitter = Splitter(
+            SplitContext(env, self.registry, self.ready_queue, self.lifecycle, self.router, self.internal_proposals),
+            self.replicated_metadata.update,
+        )
         self.reconciler = Reconciler(
-            env, self.registry, self.ready_queue, self.lifecycle, self.leader_transfers, self.replicated_metadata
+            env,
+            self.registry,
+            self.ready_queue,
+            self.lifecycle,
+            self.leader_transfers,
+            self.replicated_metadata,
+            self.splitter,
         )
         self.controller = Controller(
             env, self.registry, self.leader_transfers, self.replicated_metadata, self.router.submit
         )
         self.watches = WatchHub(env, self.registry, self.ready_queue, self.router.submit)
         self.quiescer = Quiescer(env, self.registry, lambda shard: shard in self.reconciler.disagreements)
-        self.misaddressed_messages = 0
-        """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
-        not on the node that they came from.
-        """
-        self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
-        self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
-        self._unapplied_bytes = 0
-        """The sum of `Replica.unapplied_bytes` over the replicas with work. It is valid only while they are stepped."""
-        self._closed = False
 
     def _serve_rpcs(self) -> None:
         """Registers the handlers for the RPCs that other nodes send to this node's replicas, such as forwarded
@@ -210,6 +229,7 @@ class Engine:
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
+        serve(rpcs.SHARD_CLOSED, self.splitter.on_closed_notice)
         serve(LOAD_REPORT, lambda _: self.load_reporter.report())
         serve(COUNT_LED_SHARDS, partial(count_led_shards, self.registry))
 
@@ -428,16 +448,19 @@ class Engine:
         """Applies a replica's committed entries to its state machine, until this event-loop iteration's limit on
         applying is used up.
 
-        Then it notifies what depends on the state: the metrics, the flushing to disk, clients that wait for a lock, and
+        Then it notifies what depends on the state: the metrics, the flushing to disk, clients that wait for a lock, a split, and
         this node's copy of the cluster metadata.
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
         unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
+        was_open = replica.is_open
         replica.apply(now_ns, self._apply_budget)
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
         self.flusher.on_applied(replica, unstored_bytes)
         self.router.lock_waits.on_applied(replica)
+        if replica.is_open is not was_open or replica.shard in self.splitter.copies:
+            self.splitter.on_applied(replica)
         if replica.shard == CATALOG_SHARD:
             self.replicated_metadata.on_applied(replica)
 
@@ -570,6 +593,7 @@ class Engine:
         every(1, self.scrub.tick)
         self.leader_transfers.start_timers()
         every(1, self.watches.tick)
+        every(1, self.splitter.tick)
         self.reconciler.start_timers()
         every(1, self.load_reporter.tick)
         every(1, self.controller.tick)

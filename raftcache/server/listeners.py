@@ -192,6 +192,7 @@ def build_routes(node: Node, realm: str) -> MetadataRoutes:
     unowned = nowhere.slot_table()
     return MetadataRoutes(
         lambda: node.engine.metadata if node.engine is not None else nowhere,
+        lambda: node.engine.registry.owners if node.engine is not None else {},
         lambda: node.engine.registry.slot_owners() if node.engine is not None else unowned,
         lambda shard: node.engine.registry.known_leader(shard) if node.engine is not None else None,
         node.node,

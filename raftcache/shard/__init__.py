@@ -13,6 +13,7 @@ Subpackages:
 - `cache`: expiry, eviction, and the removal of dropped namespaces.
 - `watch`: streams the changes of keys to watchers.
 - `reconcile`: spreads the cluster metadata, and makes each group's membership match it.
+- `split`: splits a shard into two while it serves.
 - `repair`: finds and repairs damaged logs and diverged replicas.
 
 Modules:

@@ -10,6 +10,7 @@ millisecond clock that advances only through the log; TTLs are measured in it.
 - `retries`: tells a true retry from another write under the same session stamp.
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.
+- `split`: reads the records that a split copies, and builds the commands that open its new shards.
 - `verification`: checks all records of a closed checkpoint.
 - `collections`: the trees of hashes, sets, lists, sorted sets and streams, as a leader reads and changes them.
 - `operations`: one class for each read and write, including expiry and eviction.

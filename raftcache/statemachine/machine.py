@@ -37,7 +37,6 @@ from raftcache.errors import (
     Fenced,
     InvalidRequest,
     LeaseExpired,
-    PreconditionFailed,
     SessionWindow,
     Unavailable,
     WrongShard,
@@ -98,7 +97,7 @@ from raftcache.statemachine.operations import (
     Scan,
     SessionResult,
     SetNamespaces,
-    SetOwnership,
+    SplitOperation,
     Transaction,
     WriteResult,
     value_bytes,
@@ -111,13 +110,14 @@ from raftcache.statemachine.tables.meta import (
     STATE_KEY,
     AppliedState,
     SessionLimits,
+    ShardPhase,
     ShardUsage,
     SlotOwnership,
     StoredConfiguration,
     count_usage,
 )
 from raftcache.statemachine.tables.namespaces import NamespaceTable
-from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain
+from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain, shard_of_session
 from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -184,10 +184,13 @@ class StateMachine:
 
         It is 0 until an entry has stated it.
         """
-        ownership = SlotOwnership.load(records)
-        self.shard = ownership.shard
-        self.epoch = ownership.epoch
-        self.ranges = ownership.ranges
+        self.ownership = SlotOwnership.load(records)
+        """The shard's slots, its phase and the state of its splits. Only applied entries may change it."""
+        self.shard = self.ownership.shard
+        self.is_open = False
+        """Whether the shard serves its slots. It refuses every read and write while a split fills it, and after a
+        split has closed it.
+        """
         self._configuration = StoredConfiguration.load(records)
         self._configuration_touched = False
         self._ownership_touched = False
@@ -220,7 +223,7 @@ class StateMachine:
         """The results of the current step."""
         self._pause_at = NO_PAUSE
         """The value of `KeyTable.work_bytes` at which the current step ends."""
-        self._keys.set_owned_slots(self.ranges)
+        self._follow_phase()
         found = (self.record_count, self.state_hash, len(self._sessions), self._sessions.flushed_hash())
         stored = (state.record_count, state.state_hash, state.session_count, state.session_hash)
         if found != stored:
@@ -236,13 +239,13 @@ class StateMachine:
         *,
         shard: ShardId,
         ranges: tuple[tuple[Slot, Slot], ...],
-        epoch: int,
         index: Index,
         term: Term,
         configuration: bytes,
         limits: KvLimits | None = None,
         revision: Revision = Revision(0),
         clock_ms: int = 0,
+        phase: ShardPhase = ShardPhase.OPEN,
     ) -> None:
         """Writes the initial state of a new shard into `records`.
 
@@ -261,7 +264,7 @@ class StateMachine:
             revision = max(revision, entry.mod_revision)
         hashes.flush(records)
         SessionLimits.of(limits or KvLimits()).store(records)
-        SlotOwnership(shard, epoch, ranges).store(records)
+        SlotOwnership(shard, ranges, phase).store(records)
         StoredConfiguration(index, term, configuration).store(records)
         ShardUsage(0, count_usage(records)).store(records)
         AppliedState(
@@ -278,6 +281,11 @@ class StateMachine:
         ).store(records)
 
     # --- State --------------------------------------------------------------------------------------------------------
+
+    @property
+    def ranges(self) -> tuple[tuple[Slot, Slot], ...]:
+        """The half-open ranges of slots that the shard has, or had until a split closed it."""
+        return self.ownership.ranges
 
     @property
     def revision(self) -> Revision:
@@ -356,7 +364,7 @@ class StateMachine:
         tables = (
             self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
             self.namespaces.allocation.encode() + ShardUsage(self.time_of_day_ms, self._keys.usage).encode(),
-            self.epoch.to_bytes(8, "big") + self._keys.owned + self.configuration,
+            self.ownership.encode() + self._keys.owned + self.configuration,
         )
         return b"".join([xxh3_64_digest(table) for table in tables])
 
@@ -509,7 +517,7 @@ class StateMachine:
         For a retry it returns the first attempt's cached result instead. `index` and `position` locate the command in
         the log.
         """
-        admitted = self._sessions.admit(stamp, index, position)
+        admitted = self._admit(stamp, index, position)
         if not isinstance(admitted, ShardSession):
             self._keys.work_bytes += value_bytes(admitted)
             cached = self._sessions.cached_digest(stamp) if is_compared(stamp) else None
@@ -530,7 +538,7 @@ class StateMachine:
         alone = len(commit.replies) == 1
         sessions: list[ShardSession] = []
         for stamp, _ in commit.replies:
-            admitted = self._sessions.admit(stamp, index, position + len(sessions))
+            admitted = self._admit(stamp, index, position + len(sessions))
             self._keys.work_bytes += RECORD_WORK_BYTES
             if not isinstance(admitted, ShardSession):
                 self._keys.work_bytes += value_bytes(admitted)
@@ -560,7 +568,7 @@ class StateMachine:
         """
         table, stamp, session = self._keys, command.stamp, None
         if stamp is not None:
-            admitted = self._sessions.admit(stamp, index, position)
+            admitted = self._admit(stamp, index, position)
             if not isinstance(admitted, ShardSession):
                 table.work_bytes += value_bytes(admitted)
                 results.append(admitted)
@@ -759,7 +767,7 @@ class StateMachine:
             self._configuration.store(records)
             self._configuration_touched = False
         if self._ownership_touched:
-            SlotOwnership(self.shard, self.epoch, self.ranges).store(records)
+            self.ownership.store(records)
             self._ownership_touched = False
         ShardUsage(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
@@ -892,6 +900,8 @@ class StateMachine:
             result = operation.evaluate(WriteSet(self._keys, namespace))
             result.revision = self._keys.revision
             return result
+        if not self.is_open:
+            return self._not_open_failure()
         if type(operation) is CheckUnchanged:
             if not self._keys.owned[slot]:
                 return self._wrong_shard(slot)
@@ -978,6 +988,8 @@ class StateMachine:
                     return _misrouted_failure(accesses[0].lo, command.slot) if accesses else _KEYLESS_MISROUTED
                 if not keys.owned[slot]:
                     return self._wrong_shard(slot)
+            elif not (self.is_open or isinstance(operation, (SplitOperation, CloseSession))):
+                return self._not_open_failure()
             if isinstance(operation, (KeyOperation, Transaction, OptimisticCommit)):
                 return self._evaluate(operation)
             if isinstance(operation, LeaseOperation):
@@ -1013,8 +1025,8 @@ class StateMachine:
                 return WriteResult(keys.revision, deleted=closed)
             case SetNamespaces():
                 return WriteResult(keys.revision, operation.execute(keys.namespaces))
-            case SetOwnership():
-                return self._set_ownership(operation)
+            case SplitOperation():
+                return self._execute_split(operation, index, position)
             case _:
                 raise AssertionError(f"{type(operation).__name__} cannot be executed")
 
@@ -1038,23 +1050,20 @@ class StateMachine:
             self._keys.work_bytes += value_bytes(result)
         return result
 
-    def _set_ownership(self, operation: SetOwnership) -> Result:
-        """Applies a command that replaces the slot ranges which this shard owns.
-
-        Repeating the current assignment succeeds; any other one whose epoch is not newer gives a `Failure`.
-        """
-        if operation.epoch == self.epoch and operation.ranges == self.ranges:
-            return WriteResult(self._keys.revision)
-        if operation.epoch <= self.epoch:
-            return Failure(
-                PreconditionFailed.reason,
-                f"shard {self.shard} has its slots as of epoch {self.epoch}; epoch {operation.epoch} is no newer",
-            )
-        self.epoch = operation.epoch
-        self.ranges = operation.ranges
+    def _execute_split(self, operation: SplitOperation, index: Index, position: int) -> Result:
+        """Executes a command of a shard split, which is number `position` in the log entry `index`."""
+        phase = self.ownership.phase
+        result = operation.execute(self.ownership, self._keys, index, position)
         self._ownership_touched = True
-        self._keys.set_owned_slots(self.ranges)
-        return WriteResult(self._keys.revision)
+        if self.ownership.phase is not phase:
+            self._follow_phase()
+        return result
+
+    def _follow_phase(self) -> None:
+        """Lets the shard serve its slots if its phase is open, and none otherwise."""
+        self.is_open = self.ownership.phase is ShardPhase.OPEN
+        self._keys.is_filling = self.ownership.phase is ShardPhase.FILLING
+        self._keys.set_owned_slots(self.ranges if self.is_open else ())
 
     # --- Refusals ---
 
@@ -1062,10 +1071,29 @@ class StateMachine:
         """Returns the `Failure` that tells the client that this shard does not own `slot`, and that nothing was
         changed.
         """
+        if not self.is_open:
+            return self._not_open_failure()
+        return Failure(WrongShard.reason, f"shard {self.shard} does not own slot {slot}; nothing was changed")
+
+    def _not_open_failure(self) -> Failure:
+        """Returns the `Failure` for any request to a shard that a split is still filling, or has closed."""
+        if self.ownership.phase is ShardPhase.FILLING:
+            return Failure(
+                Unavailable.reason, f"shard {self.shard} is new, and does not serve yet; nothing was changed"
+            )
+        first = self.ownership.split
         return Failure(
-            WrongShard.reason,
-            f"shard {self.shard} does not own slot {slot} as of epoch {self.epoch}; nothing was changed",
+            WrongShard.reason, f"shard {self.shard} was split into shards {first} and {first + 1}; nothing was changed"
         )
+
+    def _admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
+        """Returns the session of the write with this `stamp` if the write is new, and otherwise the result to send.
+        `index` and `position` locate the write in the log.
+        """
+        if not self.is_open and shard_of_session(stamp.session) > self.shard:
+            # The session may be alive in a child of this shard, of which the sender's node has not heard yet.
+            return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")
+        return self._sessions.admit(stamp, index, position)
 
     def _failed_check(self, operation: Operation) -> Failure:
         """Returns the `Failure` for an operation that is already known to fail its own `check`."""

@@ -7,13 +7,11 @@ long keys that lie outside the range although they begin like one of its bounds.
 
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
-    SYSTEM_NAMESPACE,
     data_prefix,
     decode_record,
 )
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
-from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
@@ -35,7 +33,6 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     Raises: `Corruption`, `UnsupportedVersion`.
     """
     prefix = data_prefix(operation.namespace)
-    skips_foreign = keys.has_foreign_keys and operation.namespace != SYSTEM_NAMESPACE
     lo, hi = operation.lo, operation.hi
     stored_lo, stored_hi = stored_range(lo, hi)
     has_long_bound = max(len(lo), len(hi or b"")) > PLAIN_KEY_BYTES_MAX
@@ -50,7 +47,7 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     for record_key, record in keys.records.scan(begin, end):
         key = record_key[DATA_PREFIX_BYTES:]
         entry = None
-        if count < entries_max and (not skips_foreign or keys.owned[slot_in(operation.namespace, key)]):
+        if count < entries_max:
             stored = decode_record(record_key, record)
             if not has_long_bound or (lo <= stored.key and (hi is None or stored.key < hi)):
                 entry = keys.if_alive(stored)

@@ -52,11 +52,6 @@ class VerificationReport:
     record_count: int = 0
     state_hash: int = 0
     session_count: int = 0
-    foreign_count: int = 0
-    """The number of keys in slots that the shard does not own.
-
-    They are no problem: a split leaves them until they are cleaned up.
-    """
     slots: list[Slot] = field(default_factory=list)
     """The slots whose actual count or hash differs from the stored one, ascending."""
 
@@ -154,7 +149,3 @@ def _compare(
         found.add(
             f"the shard has {len(sessions)} sessions, and {state.session_count} were stored, or their hash differs"
         )
-    owned = [range(lo, hi) for lo, hi in ownership.ranges]
-    for slot, count in actual.counts().items():
-        if not any(slot in part for part in owned):
-            found.foreign_count += count

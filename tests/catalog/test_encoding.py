@@ -6,7 +6,7 @@ from typing import get_args
 import pytest
 
 from raftcache.catalog.changes.membership import with_replica_change
-from raftcache.catalog.changes.new_shard import with_new_shard
+from raftcache.catalog.changes.split import with_split_begun, with_split_finished
 from raftcache.catalog.jobs import (
     DecommissionSpec,
     DrainSpec,
@@ -18,17 +18,19 @@ from raftcache.catalog.jobs import (
     ReplaceSpec,
     ReplicaChangeSpec,
     RollingRestartSpec,
+    SplitSpec,
     UndrainSpec,
 )
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState, initial_metadata, with_setting
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.ids import ClusterId, NodeId, ShardId, Slot
 from raftcache.statemachine.tables.namespaces import Eviction
 
 ONE, LAST = NodeId(1), NodeId(2**64 - 1)
 SPECS: list[JobSpec] = [
     ReplicaChangeSpec(ShardId(1), "move", ONE, LAST),
+    SplitSpec(ShardId(2), Slot(9000)),
     DrainSpec((ONE,)),
     UndrainSpec((ONE,)),
     LabelSpec((ONE, LAST), {"zone": "a", "rack": ""}),
@@ -42,9 +44,13 @@ SPECS: list[JobSpec] = [
 def rich_metadata() -> ClusterMetadata:
     """Returns metadata with every kind of job and shard change, labels, a setting and a namespace."""
     nodes = [NodeMetadata(ONE, "a", "a:1", "a:2", "a:3"), NodeMetadata(LAST, "b", "b:1", "b:2", "b:3", zone="z")]
-    metadata = initial_metadata(ClusterId(9), nodes, 1, {"b": 2, "a": 1})
+    metadata = initial_metadata(ClusterId(9), nodes, 3, {"b": 2, "a": 1})
     metadata = with_replica_change(metadata, ShardId(1), action="remove", node=ONE)
-    metadata = with_setting(with_new_shard(metadata, ShardId(2), [LAST]), "read-leases", "on")
+    metadata = metadata.with_job(Job(9, SPECS[1], "what", JobOrigin(), JobState.RUNNING, 3))
+    for shard, at in ((2, 9000), (3, 15_000)):
+        metadata = with_split_begun(metadata, SplitSpec(ShardId(shard), Slot(at)), 9, [[ONE], [LAST]])
+    metadata = with_split_finished(metadata, parent=ShardId(2), first_child=ShardId(4), now_ms=5)
+    metadata = with_setting(metadata, "read-leases", "on")
     return replace(
         metadata,
         nodes=metadata.nodes | {ONE: replace(nodes[0], state=NodeState.DRAINED)},

@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 
 from raftcache.auth.table import TABLE_BYTES_MAX
-from raftcache.catalog.changes.new_shard import with_new_shard
+from raftcache.catalog.changes.split import check_split, with_split_begun
+from raftcache.catalog.jobs import SplitSpec
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
-from raftcache.errors import InvalidRequest
+from raftcache.errors import PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.shard.settings import EngineSettings
 from raftcache.transport.local_node import PeerSettings
@@ -30,14 +31,14 @@ def largest(shards: int) -> ClusterMetadata:
     return ClusterMetadata(ClusterId(1 << 62), 1, {node.node: node for node in nodes}, listed)
 
 
-def test_limit_counts_listed_shards_and_not_their_ids() -> None:
-    """A shard with a high id is added while fewer than `SHARDS_MAX` are listed, and the next one is refused."""
-    last = ShardId(FIRST_SHARD + SHARDS_MAX - 1)
-    full = with_new_shard(largest(SHARDS_MAX - 1), last, [FIRST_NODE])
-    with pytest.raises(InvalidRequest, match=f"at most {SHARDS_MAX} shards"):
-        with_new_shard(full, ShardId(last + 1), [FIRST_NODE])
-    fewer = replace(full, shards={number: shard for number, shard in full.shards.items() if number != FIRST_SHARD})
-    assert last + 1 in with_new_shard(fewer, ShardId(last + 1), [FIRST_NODE]).shards
+def test_limit_counts_shards_with_slots_and_splits_in_progress() -> None:
+    """A shard is split while fewer than `SHARDS_MAX` have slots, whatever their ids, and the next split is refused."""
+    metadata = largest(SHARDS_MAX - 1)
+    metadata = metadata.with_shard(replace(metadata.shards[CATALOG_SHARD], ranges=()))
+    first, second = (SplitSpec(ShardId(FIRST_SHARD + number), Slot(16_002)) for number in (0, 1))
+    check_split(metadata, first)
+    with pytest.raises(PreconditionFailed, match=f"at most {SHARDS_MAX} shards"):
+        check_split(with_split_begun(metadata, first, 1, [[FIRST_NODE]] * 2), second)
 
 
 def test_largest_metadata_fits_into_a_frame() -> None:

@@ -14,7 +14,7 @@ def test_the_table_is_rebuilt_only_when_something_changes() -> None:
     def current() -> ClusterMetadata:
         return directory
 
-    routes = MetadataRoutes(current, directory.slot_table, leaders.get, NodeId(1))
+    routes = MetadataRoutes(current, directory.owners, directory.slot_table, leaders.get, NodeId(1))
     first = routes.table()
     assert first is routes.table()
     leaders[ShardId(3)] = NodeId(2)
@@ -29,6 +29,6 @@ def test_clients_may_name_the_shards_that_own_slots() -> None:
     """Clients may name neither the catalog nor a shard that is still being created."""
     entry = NodeMetadata(NodeId(1), "n1", "", "", "")
     directory = initial_metadata(ClusterId(7), [entry], 2).with_shard(ShardMetadata(ShardId(3), (), ()))
-    routes = MetadataRoutes(lambda: directory, directory.slot_table, lambda shard: None, NodeId(1))
+    routes = MetadataRoutes(lambda: directory, directory.owners, directory.slot_table, lambda shard: None, NodeId(1))
     named = [CATALOG_SHARD, ShardId(1), ShardId(2), ShardId(3), ShardId(4)]
     assert [False, True, True, False, False] == [routes.owns_slots(shard) for shard in named]

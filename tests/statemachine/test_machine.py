@@ -30,7 +30,6 @@ from raftcache.statemachine.operations import (
     PutMany,
     PutManyResult,
     Scan,
-    SetOwnership,
     Transaction,
     TransactionResult,
     WriteResult,
@@ -351,37 +350,6 @@ def test_a_damaged_record_stops_many_puts(shard: Shard) -> None:
         shard.one(PutMany([b"bar", b"foo"], [b"", b""]))
 
 
-def test_ownership_changes_at_a_higher_epoch_only(shard: Shard) -> None:
-    """`SetOwnership` is idempotent, refuses other ranges at the same or a lower epoch, and leaves the revision
-    unchanged.
-    """
-    mine = ((Slot(0), FOO_SLOT), (Slot(FOO_SLOT + 1), Slot(16384)))
-    shard.run(Put(b"foo", b"1"), Put(b"bar", b"1"))
-    assert done(2) == shard.one(SetOwnership(mine, 5))
-    assert done(2) == shard.one(SetOwnership(mine, 5))
-    assert "PRECONDITION_FAILED" == shard.refused(SetOwnership((), 5)).reason
-    assert "PRECONDITION_FAILED" == shard.refused(SetOwnership(mine, 4)).reason
-    assert "INVALID_REQUEST" == shard.refused(SetOwnership(((Slot(4), Slot(2)),), 9)).reason
-    assert "WRONG_SHARD" == shard.refused(Put(b"foo", b"2")).reason
-    shard.reload()
-    assert (mine, 5) == (shard.machine.ranges, shard.machine.epoch)
-
-
-def test_keys_of_given_away_slots_disappear_from_scans(shard: Shard) -> None:
-    """Scans hide the keys of a slot that was given away, and show them again if the slot returns before they are
-    swept.
-    """
-    shard.run(Put(b"foo", b"1"), Put(b"bar", b"1"))
-    shard.one(SetOwnership(((Slot(0), FOO_SLOT),), 2))
-    for _ in range(2):
-        assert [b"bar"] == [found.key for found in shard.scan(Scan(b"")).entries]
-        assert 2 == shard.machine.record_count
-        shard.reload()
-    assert 1 == verify(shard.records).foreign_count
-    shard.one(SetOwnership(((Slot(0), Slot(16384)),), 3))
-    assert [b"bar", b"foo"] == [found.key for found in shard.scan(Scan(b"")).entries]
-
-
 # --- Namespaces ----------------------------------------------------------------------------------------------------
 
 
@@ -508,7 +476,7 @@ def test_the_state_survives_a_reload(shard: Shard) -> None:
     def said(machine: StateMachine) -> tuple[object, ...]:
         return (
             machine.applied_index, machine.applied_term, machine.revision, machine.clock_ms, machine.record_count,
-            machine.state_hash, machine.ranges, machine.epoch, machine.shard, machine.configuration,
+            machine.state_hash, machine.ownership, machine.shard, machine.configuration,
             machine.session_count, machine._keys.hashes.of(slot_of(b"b")),
         )  # fmt: skip
 

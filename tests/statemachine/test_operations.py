@@ -72,7 +72,15 @@ def test_every_operation_is_listed() -> None:
     exported = [getattr(operations, name) for name in operations.__all__]
     kinds = {kind for kind in exported if isinstance(kind, type) and issubclass(kind, Operation)}
     assert (
-        kinds - {Operation, KeyOperation, operations.MaintenanceOperation, KeyspaceRead, operations.LeaseOperation}
+        kinds
+        - {
+            Operation,
+            KeyOperation,
+            operations.MaintenanceOperation,
+            KeyspaceRead,
+            operations.LeaseOperation,
+            operations.SplitOperation,
+        }
         == set(OPERATION_BY_TAG.values())
         == set(TAG_BY_OPERATION)
     )

@@ -13,7 +13,8 @@ membership change per affected shard, and each shard's leader carries its change
 - `rolling_restart`: records the progress of a rolling restart or upgrade.
 - `steps`: the actions that a shard's leader can take for its change.
 - `membership`: adds, removes and moves replicas, by learners and joint consensus.
-- `new_shard`: adds a shard to a running cluster.
+- `split`: records the stages of a shard split.
+- `split_placement`: chooses the nodes of the two shards that a split creates.
 
 Design:
 
@@ -26,6 +27,6 @@ Design:
 - A restore and a rolling restart need files and processes outside the cluster. Their commands drive them, and record
   the progress in their job.
 
-A new kind of membership change needs a class in `catalog.shard_change`, a module like `new_shard` that begins it and
+A new kind of membership change needs a class in `catalog.shard_change`, a module like `membership` that begins it and
 decides its next step, a case in `Reconciler._next_step`, and a job spec that asks for it.
 """

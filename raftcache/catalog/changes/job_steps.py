@@ -22,6 +22,14 @@ from typing import Final
 from raftcache.catalog.changes.disk_space import DiskBudget, SpaceUsage
 from raftcache.catalog.changes.job_submit import begin_replica_change, cancel_job, receiver_refusal, still_drained
 from raftcache.catalog.changes.membership import with_change_cancelled
+from raftcache.catalog.changes.split import (
+    PERCENT,
+    check_split,
+    with_split_begun,
+    with_split_cancelled,
+    without_closed_shards,
+)
+from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import (
     OPERATOR,
     DecommissionSpec,
@@ -31,6 +39,7 @@ from raftcache.catalog.jobs import (
     JobState,
     ReplaceSpec,
     ReplicaChangeSpec,
+    SplitSpec,
     format_nodes,
 )
 from raftcache.catalog.metadata import (
@@ -42,7 +51,7 @@ from raftcache.catalog.metadata import (
     without_node,
 )
 from raftcache.catalog.placement import choose_node
-from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
@@ -83,6 +92,9 @@ class NodeConditions:
     given up.
     """
 
+    retention_over: set[ShardId] = field(default_factory=set)
+    """The shards that a split has closed, and that have been kept for long enough."""
+
     def give_up_reason(self, shard: ShardId, receiver: NodeMetadata) -> str:
         """Returns the reason to give up copying a replica of `shard` to `receiver`, or "" if the copy should go on."""
         if receiver.node in self.gone:
@@ -98,6 +110,7 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 
     Returns the new cluster metadata, or `metadata` itself if all jobs must wait.
     """
+    metadata = without_closed_shards(metadata, conditions.retention_over)
     for shard in metadata.shards.values():
         if isinstance(shard.change, ReplicaChange) and shard.change.action != "cancel":
             metadata = _with_job_for_change(metadata, shard, shard.change, conditions.now_ms)
@@ -222,6 +235,8 @@ class JobStepper:
                     if job.state is JobState.QUEUED
                     else self._follow_replica_change(job, spec)
                 )
+            case SplitSpec():
+                return self._begin_split(job, spec) if job.state is JobState.QUEUED else self._follow_split(job, spec)
             case DrainSpec():
                 return self._drain(job, spec)
             case DecommissionSpec():
@@ -274,7 +289,9 @@ class JobStepper:
 
         The cluster may have changed while the job was queued, so everything is validated again.
         """
-        shard, conditions, receiver = self.metadata.shards[spec.shard], self._conditions, spec.receiver
+        shard, conditions, receiver = self.metadata.shards.get(spec.shard), self._conditions, spec.receiver
+        if shard is None or isinstance(shard.change, ClosedShard):
+            return job.with_end(JobState.CANCELLED, conditions.now_ms, f"a split has ended shard {spec.shard}")
         if shard.change is not None:
             return replace(job, note=f"job {shard.change.id} to finish with shard {shard.shard}")
         try:
@@ -335,6 +352,65 @@ class JobStepper:
         self.metadata = replace(metadata.with_job(queued), next_change=queued.id + 1)
         return self.metadata.jobs[job.id]
 
+    # --- Splits ---------------------------------------------------------------------------------------------------------
+
+    def _begin_split(self, job: Job, spec: SplitSpec) -> Job:
+        """Begins the split that a queued job asks for, unless it must wait, and returns the job as running, still
+        queued or failed. A waiting split does not keep its shard from being healed.
+        """
+        metadata, now_ms = self.metadata, self._conditions.now_ms
+        try:
+            check_split(metadata, spec)
+        except (InvalidRequest, PreconditionFailed) as refusal:
+            return job.with_end(JobState.FAILED, now_ms, refusal.message)
+        parent = metadata.shards[spec.shard]
+        if obstacle := self._split_obstacle(parent):
+            return replace(job, note=obstacle)
+        blocked = self._conditions.blocked.get(spec.shard, {})
+        eligible = [
+            node for node in self._eligible_nodes if node not in blocked and self._budget.fits(spec.shard, node)
+        ]
+        placement = place_children(metadata, parent, eligible)
+        if placement is None:
+            return replace(
+                job, note=f"active nodes on {len(parent.voters())} hosts, with space for a copy of the shard"
+            )
+        self.metadata = with_split_begun(metadata, spec, job.id, placement)
+        for node in {node for nodes in placement for node in nodes}:
+            self._budget.reserve(spec.shard, node)
+        return job.with_progress(now_ms, left=PERCENT, waits_for="the two new shards to start")
+
+    def _split_obstacle(self, parent: ShardMetadata) -> str:
+        """Returns what the split of `parent` has to wait for, as text for operators, or "" if it can begin. The shard
+        must have no other change, its nodes must be up, and none of them may take part in another split.
+        """
+        if parent.change is not None:
+            return f"job {parent.change.id} to finish with shard {parent.shard}"
+        for placed in parent.replicas:
+            if obstacle := self._obstacle(parent, placed.node):
+                return obstacle
+            for number in self._shards_by_node[placed.node]:
+                if isinstance(change := self.metadata.shards[number].change, (Split, NewShard)):
+                    return f"job {change.id} to finish its split"
+        return ""
+
+    def _follow_split(self, job: Job, spec: SplitSpec) -> Job:
+        """Asks the leader to abort a running split if one of its nodes has long been down, full or stuck, because the
+        split would keep that node's shards from being healed. Returns the job, which the shard's leader will end.
+        """
+        gone = [
+            placed.node
+            for shard in self.metadata.shards_of_job(job)
+            for placed in shard.replicas
+            if placed.node in self._conditions.gone
+        ]
+        if not gone or job.state is JobState.CANCELLING:
+            return job
+        self.metadata = with_split_cancelled(self.metadata, self.metadata.shards[spec.shard])
+        return replace(
+            job, note=f"the attempt to end, because node {self.metadata.short_name(gone[0])} is down, full or stuck"
+        )
+
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
     def _drain(self, job: Job, spec: DrainSpec) -> Job:
@@ -390,6 +466,8 @@ class JobStepper:
 
         Returns "" if the move is under way, and otherwise what it waits for, as text for operators.
         """
+        if isinstance(shard.change, ClosedShard):
+            return f"shard {shard.shard}, which was split, to be removed"
         if shard.change is not None:
             if shard.change.id != job.id:
                 return f"job {shard.change.id} to finish with shard {shard.shard}"

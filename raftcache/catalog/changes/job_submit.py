@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftcache.catalog.changes.membership import with_change_cancelled, with_replica_change
+from raftcache.catalog.changes.split import PERCENT, check_split, with_split_cancelled
 from raftcache.catalog.jobs import (
     DecommissionSpec,
     DrainSpec,
@@ -21,11 +22,12 @@ from raftcache.catalog.jobs import (
     LabelSpec,
     ReplaceSpec,
     ReplicaChangeSpec,
+    SplitSpec,
     UndrainSpec,
 )
 from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata, format_shards
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.catalog.shard_change import ReplicaChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
@@ -131,6 +133,8 @@ def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
     match spec := job.spec:
         case ReplicaChangeSpec():
             return _admit_replicas(metadata, job, spec)
+        case SplitSpec():
+            return _admit_split(metadata, job, spec)
         case DrainSpec():
             return _admit_drain(metadata, job, spec)
         case UndrainSpec():
@@ -158,6 +162,18 @@ def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec
         if isinstance(other.spec, ReplicaChangeSpec) and other.spec.shard == spec.shard:
             raise PreconditionFailed(f"shard {spec.shard} has a change in progress: {_describe_conflict(other)}")
     return metadata.with_job(job)
+
+
+def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> ClusterMetadata:
+    """Returns the metadata with a job queued that splits a shard.
+
+    Raises: `InvalidRequest` or `PreconditionFailed` if the split is impossible, or the shard has such a job already.
+    """
+    check_split(metadata, spec)
+    for other in metadata.open_jobs():
+        if isinstance(other.spec, SplitSpec) and other.spec.shard == spec.shard:
+            raise PreconditionFailed(f"shard {spec.shard} is being split already: {_describe_conflict(other)}")
+    return metadata.with_job(replace(job, total=PERCENT))
 
 
 def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> ClusterMetadata:
@@ -304,6 +320,8 @@ def cancel_job(
     for shard in changing:
         if isinstance(shard.change, ReplicaChange) and shard.change.incoming:
             metadata = with_change_cancelled(metadata, shard)
+        elif isinstance(shard.change, Split):
+            metadata = with_split_cancelled(metadata, shard)
     if changing:
         return metadata.with_job(replace(job, state=JobState.CANCELLING, note=why))
     return metadata.with_job(job.with_end(JobState.CANCELLED, now_ms, why))

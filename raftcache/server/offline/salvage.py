@@ -263,12 +263,12 @@ class _CheckpointCopy:
             records,
             shard=shard,
             ranges=ownership.ranges,
-            epoch=ownership.epoch,
             index=checkpoint.index,
             term=checkpoint.term,
             configuration=checkpoint.configuration,
             revision=Revision(0) if stored is None else stored.revision,
         )
+        ownership.store(records)
         limits.store(records)
         ShardUsage(usage.time_of_day_ms, ShardUsage.load(records).usage).store(records)
         if stored is not None:
@@ -359,7 +359,7 @@ def _store_substitutes(records: LmdbRecords, shard: ShardId, metadata: ClusterMe
     A shard's first state (`is_first`) has no namespaces yet. The wall-clock time is marked as unknown.
     """
     listed, namespaces = metadata.shards.get(shard), metadata.namespaces
-    SlotOwnership(shard, 0, listed.ranges if listed else ((Slot(0), Slot(SLOT_COUNT)),)).store(records)
+    SlotOwnership(shard, listed.ranges if listed else ((Slot(0), Slot(SLOT_COUNT)),)).store(records)
     SessionLimits.of(KvLimits(**metadata.session_limits)).store(records)
     ShardUsage(0, {}).store(records)
     if not is_first:

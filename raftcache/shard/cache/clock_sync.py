@@ -197,8 +197,12 @@ class ClockSync:
         assert machine is not None, f"replica {replica.replica_id} leads without a state"
         time_ms = max([time.now_ms(now_ns), *[now_ns // MS + offset_ms for offset_ms in poll.estimates_ms]])
         earliest_ms, _ = time.time_of_day(now_ns)
-        if not machine.time_of_day_ms:
-            # A new shard, or one of 0.1 whose time has lost every idle gap. No key has a TTL yet.
+        if machine.table.is_filling:
+            # It counts from 0 until it gets the time of the shard that is being split, which may be far behind the wall
+            # clocks. A later time would make the copied keys and locks expire early.
+            pass
+        elif not machine.time_of_day_ms:
+            # A shard of a new cluster. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
         elif not time.has_leader_time and not poll.has_continuous_estimate:
             outage_ms = earliest_ms - machine.time_of_day_ms

@@ -137,7 +137,7 @@ class Evictor:
         A small excess usually waits to share a log entry with a client write; with `at_once` it does not.
         """
         machine, behind = replica.machine, False
-        if machine is not None and machine.namespaces.evicting and replica.is_clock_synced:
+        if machine is not None and machine.namespaces.evicting and machine.is_open and replica.is_clock_synced:
             for namespace in machine.namespaces.evicting:
                 progress = self._progress.get((replica, namespace))
                 if progress is None or progress.term != replica.raft.term:

@@ -101,7 +101,7 @@ class KeyExpirer:
         quiesced, self._due_soon = [replica for replica in self._due_soon if replica.is_quiesced], []
         for replica in dict.fromkeys(self._registry.to_visit() + quiesced):
             machine = replica.machine
-            if machine is not None and machine.expiring and replica.is_clock_synced:
+            if machine is not None and machine.expiring and machine.is_open and replica.is_clock_synced:
                 added = machine.expiries.added
                 removal = self._removals[replica] = before.get(replica) or ExpiryProgress(added)
                 removal.budget_keys, removal.added = max(0, added - removal.added), added

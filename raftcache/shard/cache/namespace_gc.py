@@ -46,7 +46,7 @@ class NamespaceGc:
         unless the replica leads, has no such entry in flight, and the rate limit and the log's free space allow it.
         """
         machine = replica.machine
-        if machine is None or not replica.is_leader or replica in self._in_flight:
+        if machine is None or not (machine.is_open and replica.is_leader) or replica in self._in_flight:
             return
         leftovers = machine.namespaces.dropped_with_keys()
         if not leftovers or self._budget_keys <= 0 or self._space.delete_refusal(replica):

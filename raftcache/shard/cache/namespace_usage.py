@@ -49,7 +49,13 @@ def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> N
     now_ns, replicas = clock.monotonic_ns(), []
     for replica in registry.replicas.values():
         machine = replica.machine
-        if machine is not None and machine.ranges and not replica.stopped and (replica.is_leader or not leaders_only):
+        if (
+            machine is not None
+            and machine.ranges
+            and machine.is_open
+            and not replica.stopped
+            and (replica.is_leader or not leaders_only)
+        ):
             namespaces, now_ms = machine.namespaces, replica.clock.now_ms(now_ns)
             rows = [_counters(namespaces, number, now_ms) for number in namespaces.shares]
             replicas.append(

@@ -54,7 +54,7 @@ class PageGc:
         leads, has garbage and no such entry in flight, and the log has free space.
         """
         machine = replica.machine
-        if machine is None or not replica.is_leader or replica in self._in_flight:
+        if machine is None or not (machine.is_open and replica.is_leader) or replica in self._in_flight:
             return
         waiting = machine.keys_in(GARBAGE)
         if not waiting or self._space.delete_refusal(replica):

@@ -1,9 +1,9 @@
 """Creates the initial state of a new shard. Every founding member of the group derives it from the cluster metadata,
 byte for byte the same.
 
-The founding members are all replicas that `raftcache init` lists, or the single founder of a shard that is added later
-(`new_shard`). The state is at index 1 of term 1, as if a first entry had been applied, and the group's log begins at
-index 2. A member that joins later starts empty instead, and is sent a snapshot.
+The founding members are all replicas that `raftcache init` or a split lists for the shard. The state is at index 1 of
+term 1, as if a first entry had been applied, and the group's log begins at index 2.
+A member that joins later starts empty instead, and is sent a snapshot.
 """
 
 from collections.abc import Iterator
@@ -22,6 +22,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Command, Put
+from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.storage.wal.wal import Wal
 
 FIRST_INDEX = Index(1)
@@ -42,11 +43,7 @@ def session_limits(limits: KvLimits) -> dict[str, int]:
 
 def first_snapshot_meta(shard: ShardMetadata) -> SnapshotMeta:
     """Returns the snapshot metadata of a new shard's initial state: index 1, term 1, and its founding voters."""
-    founders = (
-        [shard.change.founder]
-        if isinstance(shard.change, NewShard)
-        else sorted(placed.replica for placed in shard.replicas)
-    )
+    founders = sorted(placed.replica for placed in shard.replicas)
     return SnapshotMeta(FIRST_INDEX, FIRST_TERM, Configuration(voters=tuple(founders)))
 
 
@@ -60,11 +57,11 @@ def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardM
         records,
         shard=shard.shard,
         ranges=shard.ranges,
-        epoch=metadata.epoch,
         index=Index(0) if catalog else FIRST_INDEX,
         term=Term(0) if catalog else FIRST_TERM,
         configuration=configuration,
         limits=KvLimits(**metadata.session_limits),
+        phase=ShardPhase.FILLING if isinstance(shard.change, NewShard) else ShardPhase.OPEN,
     )
     if catalog:
         machine = StateMachine(records, limits)

@@ -9,7 +9,7 @@ Rules of this file:
 - the write-ahead log says which replicas are here, and the cluster metadata says which should be;
 - a replica is destroyed only if the metadata is newer than it and no longer lists it, *and* its group has committed a
   configuration without it (`ReplicaGc`). The metadata may be out of date, and does not prove that a replica has no
-  vote;
+  vote. The exception is a shard that the metadata has dropped as a whole after a split, which is gone for good;
 - a node has at most one replica of a shard. The next one is created when the previous one is gone;
 - a replica that the metadata lists as a *voter* is never created. It was here, has voted and is lost, and a blank one
   in its place could vote twice in one term. It stays absent until it is replaced;
@@ -155,7 +155,7 @@ class ReplicaLifecycle:
 
     def leaderless(self) -> list[ShardId]:
         """Returns the shards whose replica on this node knows no leader. Replicas that are joining or leaving their
-        group do not count.
+        group do not count, nor do shards without slots.
         """
         return [
             replica.shard
@@ -163,6 +163,7 @@ class ReplicaLifecycle:
             if replica.raft.leader == NO_REPLICA
             and replica.replica_id not in self._replica_gc.unconfirmed
             and not self._is_joining(replica)
+            and self._registry.is_needed(replica.shard)
         ]
 
     def _is_joining(self, replica: Replica) -> bool:
@@ -181,6 +182,7 @@ class ReplicaLifecycle:
             if replica.staleness.caught_up_ns is None
             and replica.raft.leader not in (NO_REPLICA, replica.replica_id)
             and replica.replica_id in replica.raft.configuration.voters
+            and self._registry.is_needed(replica.shard)
             and replica.replica_id not in self._replica_gc.unconfirmed
         ]
 
@@ -360,11 +362,11 @@ class ReplicaLifecycle:
 
     def _create(self, replica_id: ReplicaId, shard: ShardMetadata) -> None:
         """Creates and opens a replica. A new member of a running group starts empty, and its leader sends it a
-        snapshot. The founder of a new shard gets the initial state.
+        snapshot. A replica of a shard that a split creates gets the initial state.
 
-        Raises: `StorageFull`, or `StateLost` if the founder's state cannot be written. The replica then does not exist.
+        Raises: `StorageFull`, or `StateLost` if the initial state cannot be written. The replica then does not exist.
         """
-        if isinstance(shard.change, NewShard) and shard.change.founder == replica_id:
+        if isinstance(shard.change, NewShard):
             create_first_replica(self._registry.metadata, shard, replica_id, self._wal, self._env)
         else:
             self._wal.create(replica_id, shard.shard, None)

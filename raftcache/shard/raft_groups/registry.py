@@ -12,14 +12,18 @@ Rules of this file:
 
 from collections.abc import Callable, Sequence
 
+from raftcache.catalog.changes.split import listed_split
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.catalog.patch import changed_keys
+from raftcache.catalog.shard_change import Split
 from raftcache.errors import NotLeader, RaftCacheError
-from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import FIND_LEADER
+from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.watch_position import SlotRanges
 
 VISIT_QUIESCED_EVERY_TICKS = 25
 """Periodic work visits a quiesced replica once in this many ticks (2.5 s), and leaves it quiesced. The number is odd,
@@ -64,6 +68,14 @@ class ReplicaRegistry:
         the node that its messages came from.
         """
         self._listed: set[ReplicaId] = set()
+        self.owners: dict[ShardId, SlotRanges] = {}
+        """The slots of each shard that has any, in the order of the shards' ids. It differs from `metadata` where a
+        shard is known to be closed by a split that the catalog has not recorded yet. A change makes a new dict.
+        """
+        self.owner_subscribers: list[Callable[[], None]] = []
+        """The functions that are called whenever `owners` has changed. They may be called in the middle of a turn."""
+        self._closed: dict[ShardId, Split] = {}
+        """The splits that are in progress according to `metadata`, and are known to have closed their shard."""
         self._slot_table = self.metadata.slot_table()
         self._leader_hints: dict[ShardId, NodeId] = {}
         self._finding_leader: set[ShardId] = set()
@@ -79,7 +91,7 @@ class ReplicaRegistry:
         before = [old.shards[shard] for shard in changed if shard in old.shards]
         after = [metadata.shards[shard] for shard in changed if shard in metadata.shards]
         if [(each.shard, each.ranges) for each in before] != [(each.shard, each.ranges) for each in after]:
-            self._slot_table = metadata.slot_table()
+            self._update_owners()
         self.assigned.difference_update(changed)
         self.assigned.update([each.shard for each in after if each.on_node(self.node) is not None])
         listed = {placed.replica: placed.node for each in after for placed in each.replicas}
@@ -90,6 +102,46 @@ class ReplicaRegistry:
             self._forget_unlisted()
         if metadata.nodes is not old.nodes:
             self._leader_hints = {shard: node for shard, node in self._leader_hints.items() if node in metadata.nodes}
+
+    def on_shard_closed(self, shard: ShardId, first_child: ShardId) -> None:
+        """Routes the slots of `shard`, which a split has closed, to its children, without waiting for the catalog to
+        record that. It does nothing unless this node's cluster metadata lists that split.
+        """
+        split = listed_split(self.metadata, shard, first_child)
+        if split is not None and shard not in self._closed:
+            self._closed[shard] = split
+            self._update_owners()
+
+    def _update_owners(self) -> None:
+        """Rebuilds the tables of which shard owns which slots, forgets the leaders of shards that are gone, and tells
+        the subscribers if an owner has changed.
+        """
+        shards, owners = self.metadata.shards, self.metadata.owners()
+        self._closed = {parent: split for parent, split in self._closed.items() if parent in owners}
+        for parent, split in self._closed.items():
+            ((lo, hi),) = owners.pop(parent)
+            owners[split.children[0]], owners[split.children[1]] = ((lo, split.at),), ((split.at, hi),)
+        self._leader_hints = {shard: node for shard, node in self._leader_hints.items() if shard in shards}
+        if owners == self.owners:
+            return
+        self.owners = {shard: owners[shard] for shard in sorted(owners)}
+        self._slot_table = [ShardId(-1)] * SLOT_COUNT
+        for shard, ranges in owners.items():
+            for first, end in ranges:
+                self._slot_table[first:end] = [shard] * (end - first)
+        for subscriber in self.owner_subscribers:
+            subscriber()
+
+    def is_gone(self, shard: ShardId) -> bool:
+        """Returns whether the shard once existed, and was removed for good after a split."""
+        return 0 < shard < self.metadata.next_shard and shard not in self.metadata.shards
+
+    def is_needed(self, shard: ShardId) -> bool:
+        """Returns whether the cluster depends on the shard to serve clients. It does not on a shard that a split is
+        still filling or has closed.
+        """
+        listed = self.metadata.shards.get(shard)
+        return listed is None or shard == CATALOG_SHARD or shard in self.owners
 
     def _forget_unlisted(self) -> None:
         """Forgets the nodes of replicas that the cluster metadata has dropped, unless they are still members of a local
@@ -218,7 +270,12 @@ class ReplicaRegistry:
         for shard in self.metadata.shards.values():
             replica, voters = self._by_shard.get(shard.shard), shard.voters()
             led = replica is not None and not replica.stopped and replica.raft.leader != NO_REPLICA
-            if voters and not led and 2 * len([each for each in voters if each.node in away]) >= len(voters):
+            if (
+                self.is_needed(shard.shard)
+                and voters
+                and not led
+                and 2 * len([each for each in voters if each.node in away]) >= len(voters)
+            ):
                 lost.append(shard.shard)
         return lost
 

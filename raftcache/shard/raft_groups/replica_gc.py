@@ -10,6 +10,7 @@ Rules of this file:
   at least as much as the replica knows to be committed, because a deposed leader may never have heard of it;
 - a replica that has left never returns: ids are not reused, and no leader adds a replica that the newest metadata does
   not list;
+- a shard that the metadata no longer lists at all was ended by a split, and has no leader to ask. Its replicas have left;
 - while the group has no leader, nothing is destroyed, and the group is asked again.
 """
 
@@ -57,6 +58,7 @@ class ReplicaGc:
         """Returns those of the `unlisted` replicas (which the cluster metadata has dropped) that are confirmed to have
         left their Raft groups, so that their files may be deleted. It starts to poll the groups of the others.
         """
+        self._left |= {replica for replica, shard in unlisted.items() if self._registry.is_gone(shard)}
         gone = sorted(unlisted.keys() & self._left)
         staying = {replica: shard for replica, shard in unlisted.items() if replica not in self._left}
         news = staying.keys() - self.unconfirmed.keys()

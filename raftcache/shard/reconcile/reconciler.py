@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import assert_never
 
-from raftcache.catalog.changes import membership, new_shard
+from raftcache.catalog.changes import membership, split
 from raftcache.catalog.changes.steps import (
     ChangeStep,
     ReconfigureStep,
@@ -27,7 +27,7 @@ from raftcache.catalog.changes.steps import (
     WaitStep,
 )
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
-from raftcache.catalog.shard_change import NewShard, ReplicaChange
+from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, Split
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, ReplicaId, ShardId
 from raftcache.shard.env import Env
@@ -37,6 +37,7 @@ from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.split.splitter import Splitter
 
 STEP_EVERY_TICKS = 2
 """The ticks between two steps: five steps a second. A membership change takes four or five."""
@@ -57,6 +58,7 @@ class Reconciler:
         lifecycle: ReplicaLifecycle,
         leaderships: LeaderTransfers,
         metadata: ReplicatedDocument[ClusterMetadata],
+        splitter: Splitter,
     ) -> None:
         self.waiting_for: dict[ShardId, str] = {}
         """For each shard led here that has a change in progress, what the change waits for, in words for operators."""
@@ -70,6 +72,7 @@ class Reconciler:
         self._lifecycle = lifecycle
         self._leaderships = leaderships
         self._metadata = metadata
+        self._splitter = splitter
         self._timers = env.timers
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
         """For each shard led here, the update of the cluster metadata that the last pass found to be due."""
@@ -168,7 +171,11 @@ class Reconciler:
                     change, shard.shard, raft, own=own, lag_entries_max=lag_entries_max, now_ms=now_ms
                 )
             case NewShard():
-                return new_shard.next_step(change, shard.shard)
+                return split.new_shard_step(shard, raft)
+            case Split():
+                return WaitStep(self._splitter.waits_for(shard.shard))
+            case ClosedShard():
+                return None
             case _:
                 assert_never(change)
 

@@ -124,10 +124,12 @@ class PendingRequests:
 
     def refuse(self, request: Request, refusal: RaftCacheError, shard: ShardId = NO_SHARD) -> None:
         """Ends an attempt that certainly had no effect. If the shard's next leader may accept the request and there is
-        time left, the router retries it; otherwise the caller gets `refusal`.
+        time left, the router retries it; otherwise the caller gets `refusal`. `WrongShard` is retried only for a request
+        that goes by its slot: if the caller has chosen the shard, by name or by a session, it must choose again.
         """
+        follows_slot = request.shard is None and request.stamp is None
         if (
-            isinstance(refusal, (NotLeader, Unavailable, WrongShard))
+            (isinstance(refusal, (NotLeader, Unavailable)) or (isinstance(refusal, WrongShard) and follows_slot))
             and not (request.replied or request.local_only or request.ordered or self.closed)
             and request.retry_until_ns > self._clock.monotonic_ns()
         ):

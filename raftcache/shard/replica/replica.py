@@ -162,6 +162,13 @@ class Replica:
         return self.raft.role is RaftRole.LEADER and not self.stopped
 
     @property
+    def is_open(self) -> bool:
+        """Whether the replica has a state in which its shard serves its slots. A shard that a split is still filling,
+        or has closed, does not, and its leader must leave its keys alone.
+        """
+        return self.machine is not None and self.machine.is_open
+
+    @property
     def is_clock_synced(self) -> bool:
         """Whether this replica is the leader and, in this term, has agreed with the voters on the time by which the
         shard's keys expire. It proposes no writes before that.
@@ -255,10 +262,10 @@ class Replica:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def serves_follower_reads(self, now_ns: int) -> bool:
-        """Returns whether this replica is a running follower with a state, and can expect to serve a linearizable read
+        """Returns whether this replica is a running follower of an open shard, and can expect to serve a linearizable read
         soon. If not, such reads belong to the leader.
         """
-        return self.machine is not None and not self.stopped and self.reads.accepts_as_follower(now_ns)
+        return self.is_open and not self.stopped and self.reads.accepts_as_follower(now_ns)
 
     def enqueue(self, requests: list[Request]) -> None:
         """Queues writes and linearizable reads at a leader, or linearizable reads at a follower. The next `propose` and

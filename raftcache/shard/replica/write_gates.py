@@ -7,6 +7,7 @@ longer in force, so the usual case, an empty list, costs one test. The gates are
 
     `ClockGate`       a new leader proposes nothing until it has agreed the shard's time with the voters
     `EvictionGate`    only evictions pass while eviction has fallen behind
+    `SplitGate`       writes wait for the last step of a split, or while they outrun its copy
     `Latches`         writes to a slot wait while an optimistic transaction commits there (`latches`)
 
 Rules of this file:
@@ -19,7 +20,8 @@ from raftcache.raft.core import Raft
 from raftcache.raft.messages import RaftRole
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
-from raftcache.statemachine.operations import Evict
+from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.operations import Evict, SplitOperation
 
 
 class WriteGate:
@@ -74,5 +76,33 @@ class EvictionGate(WriteGate):
         return self.behind
 
     def blocks(self, request: Request) -> bool:
-        """Returns whether the write must wait while eviction catches up, which is true of all writes but evictions."""
-        return type(request.operation) is not Evict
+        """Returns whether the write must wait while eviction catches up, which is true of all writes but evictions
+        and the commands of a split.
+        """
+        return type(request.operation) is not Evict and not isinstance(request.operation, SplitOperation)
+
+
+class SplitGate(WriteGate):
+    """Blocks writes at the leader of a shard that is being split: all of them during the last step of the copy, and
+    before that while too many changed records wait to be copied. The commands of the split itself always pass.
+    """
+
+    def __init__(self, raft: Raft, tracker: CopyTracker) -> None:
+        self.blocks_all = False
+        """Whether the split is in its last step, during which nothing else may enter the log."""
+        self.changed_bytes_max = 0
+        """The `CopyTracker.changed_bytes` from which writes wait, or 0 if there is no limit."""
+        self.is_removed = False
+        """Whether the split has ended, so that the gate never blocks again."""
+        self._raft = raft
+        self._term = raft.term
+        self._tracker = tracker
+
+    def is_in_force(self) -> bool:
+        """Returns whether the copy for the split goes on, which it does only within one term of its leader."""
+        return not self.is_removed and self._raft.term == self._term and self._raft.role is RaftRole.LEADER
+
+    def blocks(self, request: Request) -> bool:
+        """Returns whether the write must wait for the split's last step, or for its copy to catch up."""
+        waits = self.blocks_all or 0 < self.changed_bytes_max <= self._tracker.changed_bytes
+        return waits and not isinstance(request.operation, SplitOperation)

@@ -35,10 +35,12 @@ from raftcache.statemachine.operations import (
     Evict,
     Failure,
     OpenSession,
+    Operation,
     Put,
     PutMany,
     PutManyResult,
     Result,
+    SplitOperation,
 )
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
@@ -128,18 +130,25 @@ class PendingWrites:
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write for the leader's next log entry. Evictions go to the front. Right behind them go the writes
-        that a transaction needs in order to finish while it has locked (latched) a hash slot.
+        """Queues a write for the leader's next log entry. The commands of a split go to the front, and then evictions.
+        Right behind them go the writes that a transaction needs in order to finish while it has locked (latched) a hash slot.
         """
-        if type(request.operation) is Evict:
+        operation = request.operation
+        if isinstance(operation, SplitOperation):
             self._queue.appendleft(request)
+        elif type(operation) is Evict:
+            self._insert_behind(request, (SplitOperation,))
         elif self._latches.by_slot and self._latches.may_overtake(request):
-            position = 0
-            while position < len(self._queue) and type(self._queue[position].operation) is Evict:
-                position += 1
-            self._queue.insert(position, request)
+            self._insert_behind(request, (SplitOperation, Evict))
         else:
             self._queue.append(request)
+
+    def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
+        """Puts `request` at the front of the queue, but behind the operations of the `urgent` types that are there."""
+        position = 0
+        while position < len(self._queue) and isinstance(self._queue[position].operation, urgent):
+            position += 1
+        self._queue.insert(position, request)
 
     @property
     def has_queued(self) -> bool:

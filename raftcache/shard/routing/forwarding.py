@@ -37,7 +37,6 @@ _REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
 
 _HAS_STAMP = 1
 _STALE = 2
-_WHOLE_SHARD = 4
 _TRACED = 8
 
 _MS = 1_000_000
@@ -49,8 +48,6 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
     for request in requests:
         body = encode_operation(request.operation)
         flags = _STALE if request.consistency is Consistency.STALE else 0
-        if request.shard is not None:
-            flags |= _WHOLE_SHARD
         if request.stamp is not None:
             flags |= _HAS_STAMP
         traceparent = request.span.traceparent() if request.span is not None and request.span.recording else ""
@@ -72,7 +69,7 @@ def decode_requests(
 ) -> tuple[ShardId, list[Request]]:
     """Decodes a payload of requests that another node has forwarded, and returns their shard and the requests.
 
-    Each is marked as not to be forwarded again, and its `token` is its position in the list. All share one
+    Each is bound to that shard and marked as not to be forwarded again, and its `token` is its position in the list. All share one
     `ResponseBudget`, which stops their reads when the response is full or `is_congested` says that earlier responses
     are piling up.
 
@@ -99,8 +96,7 @@ def decode_requests(
             if flags & _TRACED:
                 traceparent = _TRACEPARENT.unpack_from(payload, at)[0].decode("ascii")
                 at += _TRACEPARENT.size
-            whole_shard = bool(flags & _WHOLE_SHARD)
-            if not (0 <= slot < SLOT_COUNT or (slot == SHARD_WIDE and whole_shard)):
+            if not (0 <= slot < SLOT_COUNT or slot == SHARD_WIDE):
                 raise ValueError(f"a forwarded request is for slot {slot}")
             requests.append(
                 Request(
@@ -108,7 +104,7 @@ def decode_requests(
                     operation=operation,
                     slot=Slot(slot),
                     deadline_ns=now_ns + left_ms * _MS,
-                    shard=shard if whole_shard else None,
+                    shard=shard,
                     stamp=stamp,
                     consistency=Consistency.STALE if flags & _STALE else Consistency.LINEARIZABLE,
                     local_only=True,

@@ -1,5 +1,5 @@
-"""Writes that a shard's leader proposes on its own account: removing expired or evicted keys, or changing the slots
-that it owns.
+"""Writes that a shard's leader proposes on its own account: removing expired or evicted keys, or closing the shard
+for a split.
 
 Such a proposal is a request like a client's, and gets exactly one reply (`pending_requests`). It differs in four ways:
 - only the leader makes it. It is never forwarded, and does not wait for another leader;

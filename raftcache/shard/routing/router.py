@@ -4,6 +4,7 @@
     a read, and a follower is here   queued at that replica if it keeps up; it may still redirect the read to the leader
     the leader is on another node    forwarded to that node, one hop (`forwarding`)
     no leader is known               *parked*: kept here and retried
+    the shard is new, and not open   kept at its leader until the split that made it has opened it
     a stale read                     served by any replica, or by the leader if that replica is too far behind
 
 Rules of this file:
@@ -12,7 +13,9 @@ Rules of this file:
 - a shard's parked requests are retried at each tick, and once between two ticks if there is news of its leader;
 - parked requests keep their order, and later requests of their shard wait behind them, so that a stream stays in order.
   A request that was refused elsewhere goes to the end, or is not retried if it is `Request.ordered`;
-- each attempt looks up the owner of the request's slot again, because the slot may have moved.
+- each attempt looks up the owner of the request's slot again, because a split may have moved it;
+- a write in a session goes to the shard that the session's id names, even after a split has closed that shard. Only it
+  knows whether an earlier attempt took effect, and so its `WrongShard` proves that none did.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -24,9 +27,11 @@ from raftcache.errors import (
     OutcomeUnknown,
     Overloaded,
     RaftCacheError,
+    SessionExpired,
     StorageFull,
     Unavailable,
     UnsupportedVersion,
+    WrongShard,
 )
 from raftcache.feature_level import NEWEST
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
@@ -53,12 +58,15 @@ from raftcache.statemachine.model.limits import TRANSACTION_REPLY_BYTES_CEILING
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
     ObserveLock,
+    OpenShard,
     Operation,
     Put,
     Restore,
     SetNamespaces,
+    SplitOperation,
     Transaction,
 )
+from raftcache.statemachine.tables.sessions import shard_of_session
 
 FORWARD_OPERATIONS_MAX = 1000
 """The most requests in one forwarded payload. Together with `FORWARD_BYTES_MAX` it keeps a frame far below the
@@ -101,6 +109,8 @@ class Router:
         self._pending = pending
         self._parked: dict[ShardId, list[Request]] = {}
         """Requests that wait for a leader, by the shard at which they were tried last."""
+        self._awaiting_open: dict[ShardId, list[Request]] = {}
+        """Requests for new shards that this node leads, and that the split which made them has not opened yet."""
         self._due: set[ShardId] = set()
         """The shards whose parked requests the next turn of the engine retries, because there is news of their
         leader.
@@ -122,6 +132,7 @@ class Router:
         """The number of requests that were refused because too many were in flight."""
         self.forwarded = 0
         """The number of requests that were forwarded to another node since the start."""
+        registry.owner_subscribers.append(self._on_owners_changed)
 
     # --- Admission ----------------------------------------------------------------------------------------------------
 
@@ -209,13 +220,18 @@ class Router:
         return others
 
     def _by_shard(self, requests: Iterable[Request]) -> dict[ShardId, list[Request]]:
-        """Groups requests by the shard that owns their slot according to the cluster metadata. Slots without an owner
-        give shard -1.
+        """Groups requests by their shard: the one that they name, else that of their session if the cluster metadata
+        lists it, else the owner of their slot. Slots without an owner give shard -1.
         """
-        owner = self._registry.owner
+        owner, listed = self._registry.owner, self._registry.metadata.shards
         found: dict[ShardId, list[Request]] = {}
         for request in requests:
-            shard = request.shard if request.shard is not None else owner(request.slot)
+            if request.shard is not None:
+                shard = request.shard
+            else:
+                shard = CATALOG_SHARD if request.stamp is None else shard_of_session(request.stamp.session)
+                if shard == CATALOG_SHARD or shard not in listed:
+                    shard = owner(request.slot)
             waiting = found.get(shard)
             if waiting is None:
                 found[shard] = [request]
@@ -227,6 +243,9 @@ class Router:
         """Queues the requests at this node's replica if it leads the shard, and forwards them if another leader is
         known. Otherwise it parks them: they wait here until there is a leader.
         """
+        if self._registry.is_gone(shard):
+            self._refuse_for_gone_shard(shard, waiting)
+            return
         replica = self._registry.local(shard)
         leads = replica is not None and replica.is_leader
         if not leads:
@@ -237,6 +256,8 @@ class Router:
         if self._parked.get(shard):
             self._park(shard, waiting, now_ns)
         elif replica is not None and leads:
+            if replica.machine is not None and replica.machine.table.is_filling:
+                waiting = self._keep_until_open(shard, waiting)
             replica.enqueue(self._refuse_if_full(replica, waiting))
             self._ready_queue.add(replica)
         elif waiting:
@@ -248,6 +269,34 @@ class Router:
                 self._registry.update_leader_hint(shard, None, self.retry_soon)
             else:
                 self._forward(shard, leader, waiting, now_ns, to_leader=True)
+
+    def _refuse_for_gone_shard(self, shard: ShardId, waiting: list[Request]) -> None:
+        """Refuses requests that name a shard which was removed after a split. A write in a session gets
+        `SessionExpired`, because nobody knows any more whether an earlier attempt took effect.
+        """
+        gone = f"shard {shard} was split, and has been removed"
+        for request in waiting:
+            if request.stamp is None:
+                self._pending.reply(request, WrongShard(f"{gone}; nothing was changed"), shard)
+            else:
+                unknown = "whether an earlier attempt of this command was applied is unknown"
+                self._pending.reply(request, SessionExpired(f"{gone} with its sessions; {unknown}"), shard)
+
+    def _keep_until_open(self, shard: ShardId, waiting: list[Request]) -> list[Request]:
+        """Keeps the requests for a shard that a split is still filling until `on_opened`, and returns the commands of
+        that split, which must pass.
+        """
+        passing = []
+        for request in waiting:
+            if isinstance(request.operation, SplitOperation):
+                passing.append(request)
+            else:
+                self._awaiting_open.setdefault(shard, []).append(request)
+        return passing
+
+    def on_opened(self, shard: ShardId) -> None:
+        """Routes the requests that have waited for a split to open the new `shard`, in order."""
+        self._route_to_leaders(self._awaiting_open.pop(shard, []))
 
     def _refuse_local_only(self, shard: ShardId, waiting: list[Request]) -> list[Request]:
         """Refuses the requests that must not be forwarded with `NotLeader` and a leader hint, and returns the
@@ -265,7 +314,8 @@ class Router:
         """Refuses the writes for which there is no disk space or memory with `StorageFull`, and returns the other
         requests.
 
-        Reads pass. So do changes of the cluster metadata, because moving a replica away frees a full disk. Deletes pass
+        Reads pass. So do changes of the cluster metadata, because moving a replica away frees a full disk, and the
+        command that opens a new shard, whose slots nobody serves until then. Deletes pass
         while the log has space for them, because they free a full state, and so do the sessions that they need, whose
         number is bounded.
         """
@@ -276,6 +326,7 @@ class Router:
         for request in waiting:
             operation = request.operation
             system = isinstance(operation, (Put, Transaction)) and operation.namespace == SYSTEM_NAMESPACE
+            system = system or isinstance(operation, OpenShard)
             if system or not (operation.writes() if self._space_guard.delete_refusal(replica) else operation.grows()):
                 kept.append(request)
             else:
@@ -290,6 +341,9 @@ class Router:
         if replica is not None and replica.machine is not None and not replica.stopped:
             replica.enqueue_stale(reads)
             self._ready_queue.add(replica)
+            return
+        if self._registry.is_gone(shard):
+            self._refuse_for_gone_shard(shard, reads)
             return
         nearest = self._registry.pick_voter_node(shard)
         onward = []
@@ -453,6 +507,11 @@ class Router:
             self._due.add(shard)
             self._ready_queue.schedule_turn()
 
+    def _on_owners_changed(self) -> None:
+        """Schedules a retry of all requests that wait for a leader, because their slots may have a new owner."""
+        self._due.update(self._parked)
+        self._ready_queue.schedule_turn()
+
     def retry_due(self) -> None:
         """Routes the requests that are due for another attempt: redirected and refused ones, those that have finished
         waiting for a distributed lock, and those that wait for a leader of which there is news. The engine calls it at
@@ -463,9 +522,15 @@ class Router:
             self._route_to_leaders(reads)
         if self._pending.to_retry:
             returned, self._pending.to_retry = self._pending.to_retry, []
+            moved = []
             for shard, request in returned:
-                self._parked.setdefault(shard, []).append(request)
-                self.retry_soon(shard)
+                follows_slot = request.shard is None and request.stamp is None
+                if follows_slot and shard >= 0 and self._registry.owner(request.slot) != shard:
+                    moved.append(request)  # A split has moved its slot, so there is nothing to wait for.
+                else:
+                    self._parked.setdefault(shard, []).append(request)
+                    self.retry_soon(shard)
+            self._route_to_leaders(moved)
         if self.lock_waits.finished:
             over, self.lock_waits.finished = self.lock_waits.finished, []
             self._route(_unreplied(over), self._clock.monotonic_ns())
@@ -495,6 +560,8 @@ class Router:
         self.lock_waits.tick(now_ns)
         unread, self._deferred_reads = self._deferred_reads, []
         self._route(_unreplied(unread), now_ns)
+        for shard in list(self._awaiting_open):
+            self.on_opened(shard)  # They are kept again if this node still leads the shard, and it is still filling.
         for shard in list(self._parked):
             self.unpark(shard)
 

@@ -407,3 +407,16 @@ class ReleaseCopyRequest(Struct):
 
 RELEASE_BACKUP_COPY: Final = Rpc(46, ReleaseCopyRequest, None, timeout_ms=1500)
 """Frees a backup's copy of a shard."""
+
+# --- Splits -----------------------------------------------------------------------------------------------------------
+
+
+class ShardClosedNotice(Struct):
+    """The news that a split has closed `shard`, whose slots now belong to `first_child` and the shard after that."""
+
+    shard: ShardId
+    first_child: ShardId
+
+
+SHARD_CLOSED: Final = Rpc(100, ShardClosedNotice, None, timeout_ms=1000)
+"""Tells a node to route the slots of a closed shard to its children, before the catalog has recorded the split."""

@@ -38,7 +38,14 @@ from raftcache.statemachine.operations.internal.garbage import CollectGarbage
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.namespaces import Purge, SetNamespaces
 from raftcache.statemachine.operations.internal.restore import Restore
-from raftcache.statemachine.operations.internal.system import CloseSession, OpenSession, SetOwnership
+from raftcache.statemachine.operations.internal.split import (
+    AbortSplit,
+    CloseShard,
+    ImportRecords,
+    OpenShard,
+    SplitOperation,
+)
+from raftcache.statemachine.operations.internal.system import CloseSession, OpenSession
 from raftcache.statemachine.operations.keys.append import Append
 from raftcache.statemachine.operations.keys.compare_and_swap import CompareAndSwap
 from raftcache.statemachine.operations.keys.delete import Delete
@@ -68,9 +75,11 @@ from raftcache.statemachine.tables.sessions import SessionStamp
 __all__ = [
     "DEFAULT_NAMESPACE",
     "SYSTEM_NAMESPACE",
+    "AbortSplit",
     "Append",
     "CheckUnchanged",
     "CloseSession",
+    "CloseShard",
     "CollectGarbage",
     "Command",
     "CompareAndSwap",
@@ -89,6 +98,7 @@ __all__ = [
     "GetLease",
     "GetResult",
     "GrantLease",
+    "ImportRecords",
     "Increment",
     "IncrementResult",
     "KeepAlive",
@@ -103,6 +113,7 @@ __all__ = [
     "MaintenanceOperation",
     "ObserveLock",
     "OpenSession",
+    "OpenShard",
     "Operation",
     "OptimisticCommit",
     "PickKey",
@@ -121,7 +132,7 @@ __all__ = [
     "SessionResult",
     "SessionStamp",
     "SetNamespaces",
-    "SetOwnership",
+    "SplitOperation",
     "TimeToLive",
     "Touch",
     "Transaction",
@@ -142,7 +153,6 @@ register_operations(
         5: Transaction,
         6: OpenSession,
         7: CloseSession,
-        8: SetOwnership,
         9: PutMany,
         10: Touch,
         11: Append,
@@ -171,5 +181,9 @@ register_operations(
         80: PutCollection,
         81: CollectGarbage,
         82: DeleteKeys,
+        83: ImportRecords,
+        84: CloseShard,
+        85: AbortSplit,
+        86: OpenShard,
     }
 )

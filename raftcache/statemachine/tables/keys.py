@@ -10,8 +10,8 @@ Rules of this file:
 - A stored record is verified before it is overwritten. Its hash is subtracted from the state hash, and must be the one
   that was added.
 
-Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore makes it
-jump.
+Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore and the
+copy of a split make it jump.
 """
 
 from collections.abc import Iterator, Sequence
@@ -21,6 +21,7 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from raftcache.ids import Revision, Slot
+from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
@@ -59,6 +60,7 @@ from raftcache.statemachine.model.layout import (
     is_sealed,
     lease_of,
     long_key_of,
+    namespace_of,
     seal,
 )
 from raftcache.statemachine.model.lease_records import (
@@ -126,7 +128,7 @@ class KeyTable:
         self.revision = revision
         """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
-        """The revision to which a restore has jumped since the state was loaded, or 0.
+        """The revision to which a restore, or the opening after a split, has jumped since the state was loaded, or 0.
 
         A watch cannot resume across it.
         """
@@ -167,8 +169,10 @@ class KeyTable:
         """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
         self.owned = _ALL_SLOTS
         """One byte for each slot, which is 1 if the shard owns that slot."""
-        self.has_foreign_keys = False
-        """Whether there are records in slots that the shard does not own, which scans must skip."""
+        self.is_filling = False
+        """Whether a split is still copying records into this shard. Each then arrives by itself, so that writing one
+        must change no other, and subscribers are told nothing.
+        """
         self.changes: ChangeList | None = None
         """The changes made by the current step of apply, or None if there are no subscribers."""
         self.work_bytes = 0
@@ -194,14 +198,15 @@ class KeyTable:
         """
         self.scrub_sum = 0
         """The sum of the hashes of the records below `scrub_cursor`. Writes behind the cursor keep it current."""
+        self.copy_tracker: CopyTracker | None = None
+        """What notes the changes of records while this node copies them for a split, or None."""
 
     def set_owned_slots(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
-        """Sets the slots that the shard owns to exactly these `[lo, hi)` ranges."""
+        """Sets the slots that the shard serves to exactly these `[lo, hi)` ranges."""
         owned = bytearray(SLOT_COUNT)
         for lo, hi in ranges:
             owned[lo:hi] = b"\1" * (hi - lo)
         self.owned = bytes(owned)
-        self.has_foreign_keys = any(not owned[slot] for slot in self.hashes.counts())
 
     def forget_unused(self) -> None:
         """Frees the memory of the indexes for Redis' SCAN that nobody has used for a while, and of dropped namespaces
@@ -551,6 +556,17 @@ class KeyTable:
             record,
         )
 
+    def import_record(self, record_key: bytes, record: bytes | None) -> None:
+        """Stores a verified record of the shard that is being split into this one, or deletes it if it is None.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        old = self._verified_record(record_key)
+        if old is not None or record is not None:
+            namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
+            kind = ChangeKind.DELETED if record is None else ChangeKind.PUT
+            self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
+
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
         """Removes a key that has a record, at the current revision. `kind` tells watches why: deleted, expired or
         evicted.
@@ -643,7 +659,7 @@ class KeyTable:
             used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
                 old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
-                if old[1] & COLLECTION:
+                if old[1] & COLLECTION and not self.is_filling:
                     self._maybe_release_pages(slot, old, new)
         if new is None:
             self.fingerprints.remove(record_key)
@@ -658,6 +674,8 @@ class KeyTable:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
         if self.scrub_cursor and record_key < self.scrub_cursor:
             self.scrub_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
+        if self.copy_tracker is not None:
+            self.copy_tracker.on_changed(record_key, 0 if new is None else len(new))
         self.records.set(record_key, new)
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:
@@ -679,6 +697,8 @@ class KeyTable:
                 policy.discard(key)
             else:
                 policy.on_write(key)
+        if self.is_filling:
+            return
         if len(key) > PLAIN_KEY_BYTES_MAX:
             key = long_key_of(old or new or b"")  # Leases and subscribers get the whole key.
         if old_lease != new_lease:

@@ -1,7 +1,7 @@
 """The state machine's metadata records: how far it has applied, which slots it owns, and its Raft configuration.
 
     M state           applied position, clock, counts and hashes; written at every flush
-    M ownership       shard, epoch and slot ranges; written when they change
+    M ownership       shard, slot ranges and the state of a split; written when they change
     M configuration   the Raft configuration, as opaque bytes; written when it changes
     M sessions        the session limits, which decide state; written once, at creation
     M inventory       the wall-clock time, and the usage of each namespace; written at every flush
@@ -12,6 +12,7 @@ corruption.
 """
 
 from dataclasses import dataclass
+from enum import IntEnum
 from struct import Struct
 from struct import error as struct_error
 
@@ -46,7 +47,7 @@ NAMESPACES_KEY = TABLE_META + b"namespaces"
 META_KEYS = (CONFIGURATION_KEY, USAGE_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
 
 _STATE = Struct(">BBQQQQQ16sQQ16s")
-_OWNERSHIP = Struct(">BQQH")
+_OWNERSHIP = Struct(">BQBIQQQIIHH")
 _RANGE = Struct(">HH")
 _CONFIGURATION = Struct(">BQQ")
 _SESSIONS = Struct(">BIQQI")
@@ -131,35 +132,82 @@ class AppliedState:
         )
 
 
+class ShardPhase(IntEnum):
+    """Whether a shard serves its slots. A shard goes through the phases in this order, and never back.
+
+    The numeric values are stored.
+    """
+
+    FILLING = 0
+    """A split has created the shard, and is copying records into it. It has no slots yet."""
+    OPEN = 1
+    """The shard serves its slots. The shards of a new cluster begin in this phase."""
+    CLOSED = 2
+    """The shard was split. Its records no longer change, and it only answers retries of the writes that it applied."""
+
+
 @dataclass(slots=True)
 class SlotOwnership:
-    """The stored record of the slot ranges `[lo, hi)` that a shard owns, as of an epoch of the cluster metadata."""
+    """The stored record of a shard's slots, of whether it serves them, and of the splits that made and ended it."""
 
     shard: ShardId
-    epoch: int
     ranges: tuple[tuple[Slot, Slot], ...]
+    """The half-open ranges of slots that the shard has, or had until it closed. They are empty while it is filling."""
+    phase: ShardPhase = ShardPhase.OPEN
+    parent: ShardId = ShardId(0)
+    """The shard from which this one was split, once this one is open. It is 0 for the shards of a new cluster."""
+    first_revision: Revision = Revision(0)
+    """The revision at which the shard opened. The changes up to it were made by `parent`."""
+    import_term: Term = Term(0)
+    """The term of the parent's leader that copies records into this shard, or 0 before the first have arrived."""
+    import_number: int = 0
+    """The number of `ImportRecords` commands that the shard has applied."""
+    aborted_split: ShardId = ShardId(0)
+    """The id of the first child of the newest split of this shard that was aborted, or 0."""
+    split: ShardId = ShardId(0)
+    """For a closed shard, the id of its first child. The second child has the next id."""
+    split_at: Slot = Slot(0)
+    """For a closed shard, the first slot of its second child."""
+
+    def encode(self) -> bytes:
+        """Returns the shard's id, its slot ranges and the state of its splits as bytes."""
+        head = _OWNERSHIP.pack(
+            META_VERSION,
+            self.shard,
+            self.phase,
+            self.parent,
+            self.first_revision,
+            self.import_term,
+            self.import_number,
+            self.aborted_split,
+            self.split,
+            self.split_at,
+            len(self.ranges),
+        )
+        return head + b"".join([_RANGE.pack(lo, hi) for lo, hi in self.ranges])
 
     def store(self, records: Records) -> None:
-        """Writes the shard's id, its slot ranges and their epoch to `records`, as one checksummed record."""
-        parts = [_OWNERSHIP.pack(META_VERSION, self.shard, self.epoch, len(self.ranges))]
-        parts += [_RANGE.pack(lo, hi) for lo, hi in self.ranges]
-        records.put(OWNERSHIP_KEY, seal(OWNERSHIP_KEY, b"".join(parts)))
+        """Writes the shard's id, its slot ranges and the state of its splits to `records`, as one checksummed record."""
+        records.put(OWNERSHIP_KEY, seal(OWNERSHIP_KEY, self.encode()))
 
     @staticmethod
     def load(records: Records) -> "SlotOwnership":
-        """Reads the shard's id, its slot ranges and their epoch from `records`.
+        """Reads the shard's id, its slot ranges and the state of its splits from `records`.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         body = load_body(records, OWNERSHIP_KEY)
         try:
-            _, shard, epoch, count = _OWNERSHIP.unpack_from(body)
+            _, shard, phase, parent, revision, term, number, aborted, split, at, count = _OWNERSHIP.unpack_from(body)
             pairs = list(_RANGE.iter_unpack(body[_OWNERSHIP.size :]))
         except struct_error as error:
             raise damaged_record_error(OWNERSHIP_KEY, body, f"is no ownership: {error}") from error
         if len(pairs) != count:
             raise damaged_record_error(OWNERSHIP_KEY, body, f"has {len(pairs)} ranges and claims {count}")
-        return SlotOwnership(ShardId(shard), epoch, tuple((Slot(lo), Slot(hi)) for lo, hi in pairs))
+        if phase > ShardPhase.CLOSED:
+            raise damaged_record_error(OWNERSHIP_KEY, body, f"has phase {phase}, which no release wrote")
+        ranges = tuple([(Slot(lo), Slot(hi)) for lo, hi in pairs])
+        return SlotOwnership(shard, ranges, ShardPhase(phase), parent, revision, term, number, aborted, split, at)
 
 
 @dataclass(slots=True)

@@ -147,6 +147,17 @@ class StateHash:
                 count += slot_hash.count
         return count
 
+    def of_range(self, lo: int, hi: int) -> tuple[int, int]:
+        """Returns the number of records in the slots `[lo, hi)`, and the sum of their checksums modulo 2^128."""
+        total = SlotHash()
+        for slot in range(lo, hi):
+            if (page := self._pages[slot // PAGE_SLOTS]) is not None:
+                slot_hash = page.slots[slot % PAGE_SLOTS]
+                total.count += slot_hash.count
+                total.high += slot_hash.high
+                total.low += slot_hash.low
+        return total.count, total.hash()
+
     def counts(self) -> dict[int, int]:
         """Returns the number of records in each slot that has any, by slot."""
         return {

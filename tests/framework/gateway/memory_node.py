@@ -54,7 +54,6 @@ class MemoryNode:
                 records,
                 shard=ShardId(number),
                 ranges=(pair,),
-                epoch=EPOCH,
                 index=Index(1),
                 term=Term(1),
                 configuration=b"",

@@ -5,6 +5,7 @@
 - `balanced_cluster`: such a cluster with empty nodes for the balancer to use.
 - `job_cluster`: such a cluster with a spare node, for the tests of jobs.
 - `slow_disk_cluster`: such a cluster for the tests of slow and full disks.
+- `split_cluster`: such a cluster for the tests of splits.
 - `watch_cluster`: such a cluster for the tests of watches.
 - `watch_stream`: the client end of a `Watch` stream to one of its nodes.
 - `replica_state`: reads a replica's state, and takes its checkpoints.

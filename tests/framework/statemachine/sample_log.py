@@ -13,20 +13,22 @@ from raftcache.statemachine.codec import encode_batch, encode_result
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
+    AbortSplit,
     CloseSession,
+    CloseShard,
     Command,
     CompareAndSwap,
     Condition,
     ConditionKind,
     Delete,
     Get,
+    ImportRecords,
     Increment,
     OpenSession,
     Operation,
     Put,
     PutMany,
     SessionStamp,
-    SetOwnership,
     Transaction,
 )
 from tests.framework.statemachine.shard import Shard, slot_for
@@ -41,8 +43,10 @@ def sample_log(seed: int, *, entries: int = 120) -> list[bytes]:
     opened: list[int] = [1]
     for number in range(entries):
         commands: list[Command] = []
+        if number == entries - 3:
+            commands.append(Command(CloseShard(entries, Slot(9000), number + 1), Slot(-1)))
         for _ in range(rng.randrange(0, 16)):
-            operation = _operation(rng, opened, epoch=number)
+            operation = _operation(rng, opened, number=number)
             if isinstance(operation, OpenSession):
                 opened.append(len(opened) << 16 | 7)
             stamp = None
@@ -54,7 +58,7 @@ def sample_log(seed: int, *, entries: int = 120) -> list[bytes]:
     return log
 
 
-def _operation(rng: random.Random, opened: list[int], *, epoch: int) -> Operation:
+def _operation(rng: random.Random, opened: list[int], *, number: int) -> Operation:
     tag = rng.choice([b"{t}", b"{u}"])
     key = tag + b"%d" % rng.randrange(12)
     value = rng.choice([b"", b"x", b"%d" % rng.randrange(99), rng.randbytes(rng.randrange(300))])
@@ -84,7 +88,7 @@ def _operation(rng: random.Random, opened: list[int], *, epoch: int) -> Operatio
         return Put(b"{t}0", b"x" * 40, namespace=1)
     if choice < 98:
         return rng.choice([Put(b"", b""), PutMany([b"k", b""], [b"1", b"2"])])
-    return SetOwnership(((Slot(0), Slot(rng.choice([9000, 16384]))),), max(0, epoch - rng.choice([0, 0, 30])))
+    return rng.choice([AbortSplit(number), ImportRecords(1, 1, 0, [], [])])
 
 
 def store(machine: StateMachine, number: int) -> None:

@@ -22,6 +22,7 @@ from raftcache.statemachine.operations import (
     SetNamespaces,
 )
 from raftcache.statemachine.tables.changes import Change
+from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, QuotaAllocation, QuotaShare
 from raftcache.statemachine.verification import verify
 from tests.framework.fakes.records import MemoryRecords
@@ -40,6 +41,7 @@ class Shard:
         ranges: tuple[tuple[Slot, Slot], ...] = ALL_SLOTS,
         records: MemoryRecords | None = None,
         shard: int = 7,
+        phase: ShardPhase = ShardPhase.OPEN,
     ) -> None:
         self.limits = limits or KvLimits()
         self._records = MemoryRecords() if records is None else records
@@ -47,7 +49,7 @@ class Shard:
             self._records,
             shard=ShardId(shard),
             ranges=ranges,
-            epoch=1,
+            phase=phase,
             index=Index(1),
             term=TERM,
             configuration=b"members",

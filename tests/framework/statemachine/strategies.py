@@ -8,9 +8,11 @@ from raftcache.ids import Revision, Slot, UserId
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
 from raftcache.statemachine.model.splices import splices_between
 from raftcache.statemachine.operations import (
+    AbortSplit,
     Append,
     CheckUnchanged,
     CloseSession,
+    CloseShard,
     CollectGarbage,
     Command,
     CompareAndSwap,
@@ -28,6 +30,7 @@ from raftcache.statemachine.operations import (
     GetLease,
     GetResult,
     GrantLease,
+    ImportRecords,
     Increment,
     IncrementResult,
     KeepAlive,
@@ -37,6 +40,7 @@ from raftcache.statemachine.operations import (
     Lock,
     ObserveLock,
     OpenSession,
+    OpenShard,
     Operation,
     OptimisticCommit,
     PickKey,
@@ -52,7 +56,6 @@ from raftcache.statemachine.operations import (
     ScanResult,
     SessionResult,
     SessionStamp,
-    SetOwnership,
     TimeToLive,
     Touch,
     Transaction,
@@ -61,7 +64,9 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
+from raftcache.statemachine.operations.internal.split import NamespaceTotals
 from raftcache.statemachine.operations.ranges.delete_keys import pack_key
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION
 
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
@@ -111,7 +116,6 @@ PICKS = (
 SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.booleans(), NAMESPACES)
 BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES, max_size=4).map(tuple)
 TRANSACTIONS = st.builds(Transaction, OWN_CONDITIONS, BRANCHES, BRANCHES, NAMESPACES)
-RANGES = st.lists(st.tuples(st.integers(0, 65535), st.integers(0, 65535)), max_size=4).map(tuple)
 LEASE_WRITES = (
     st.builds(GrantLease, KEYS, RESERVED, NAMESPACES, REQUESTERS)
     | st.builds(KeepAlive, U64, REQUESTERS)
@@ -121,8 +125,18 @@ LEASE_WRITES = (
 LEASE_READS = st.builds(GetLease, U64, REQUESTERS) | st.builds(
     ObserveLock, KEYS, RESERVED, namespace=NAMESPACES, requester=REQUESTERS
 )
-SYSTEM = (
-    st.builds(OpenSession, REQUESTERS) | st.builds(CloseSession, U64, REQUESTERS) | st.builds(SetOwnership, RANGES, U64)
+SYSTEM = st.builds(OpenSession, REQUESTERS) | st.builds(CloseSession, U64, REQUESTERS)
+U32, U16 = st.integers(0, 2**32 - 1), st.integers(0, 65535)
+COPIED = st.lists(st.tuples(KEYS, VALUES), max_size=3).map(
+    lambda pairs: [[pair[at] for pair in pairs] for at in (0, 1)]
+)
+CHECKSUMS = st.none() | st.tuples(U64, st.integers(0, 2**128 - 1))
+TOTALS = st.builds(NamespaceTotals, U64, U64, U64, U64, U64).map(lambda totals: [totals])
+SYSTEM |= (
+    st.builds(lambda at, copied, checksum: ImportRecords(at, 1, at, *copied, checksum), U64, COPIED, CHECKSUMS)
+    | st.builds(CloseShard, U32, U16, U64)
+    | st.builds(AbortSplit, U32)
+    | st.builds(OpenShard, U32, st.tuples(U16, U16), st.tuples(U16, U16), U64, U64, st.just(FIRST_ALLOCATION), TOTALS)
 )
 SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
 SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)

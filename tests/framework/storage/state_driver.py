@@ -216,7 +216,6 @@ def write_first_state(records: Records) -> None:
         records,
         shard=ShardId(1),
         ranges=((Slot(0), Slot(16384)),),
-        epoch=1,
         index=FIRST.index,
         term=FIRST.term,
         configuration=encode_configuration(CONFIGURATION),

@@ -80,9 +80,7 @@ class Replica:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.records = LmdbRecords(directory, CONFIG)
-        StateMachine.create(
-            self.records, shard=SHARD, ranges=ALL_SLOTS, epoch=1, index=Index(1), term=TERM, configuration=b""
-        )
+        StateMachine.create(self.records, shard=SHARD, ranges=ALL_SLOTS, index=Index(1), term=TERM, configuration=b"")
         self.machine = StateMachine(self.records, KvLimits())
         self.log: list[LogEntry] = []
         self.run(OpenSession(), *(Put(key, value(key)) for key in KEYS))

@@ -38,7 +38,13 @@ class Cluster:
         self.node = self.nodes.lead(self.hot)
         self.requests: list[Request] = []
         registry, self._sink = self.node.engine.registry, CollectingSink()
-        routes = MetadataRoutes(lambda: registry.metadata, registry.slot_owners, registry.known_leader, registry.node)
+        routes = MetadataRoutes(
+            lambda: registry.metadata,
+            lambda: registry.owners,
+            registry.slot_owners,
+            registry.known_leader,
+            registry.node,
+        )
         self._submit = KvService(Gateway(self, routes, self.node.clock, KvLimits(), GatewaySettings())).attach(
             self._sink
         )

@@ -97,7 +97,7 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
     elif part == "namespaces":
         machine.table.usage[0].record_bytes += 1
     else:
-        machine.epoch += 1
+        machine.ownership.aborted_split += 1
     nodes.until(agree(nodes), "the replicas to agree", 3 * ROUND)
     assert [[part]] == [fields["parts"] for fields in leader.observer.of("replicas_differ")]
     assert "snapshot_installed" in wrong.observer.names()

@@ -85,7 +85,7 @@ def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> 
     for position, (before, after) in enumerate(zip(sent, got, strict=True)):
         assert after.local_only
         assert position == after.token
-        assert (before.operation, before.slot, before.shard, before.stamp, before.consistency) == (
+        assert (before.operation, before.slot, SHARD, before.stamp, before.consistency) == (
             after.operation,
             after.slot,
             after.shard,

@@ -3,35 +3,32 @@
 import pytest
 
 from raftcache.errors import NotLeader, Overloaded, RaftCacheError
-from raftcache.ids import Slot
 from raftcache.shard.routing.internal_proposals import IN_FLIGHT_MAX
 from raftcache.shard.settings import MS
-from raftcache.statemachine.operations import Result, SetOwnership, WriteResult
+from raftcache.statemachine.operations import AbortSplit, Result, WriteResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, at_end_nothing_in_flight
 
-ALL_SLOTS = ((Slot(0), Slot(16384)),)
-
 
 class Proposals:
-    """Changes of ownership that one node proposes, numbered by their epoch, and what came of each."""
+    """Commands that one node proposes, each to abort the split with its number, and what came of each."""
 
     def __init__(self, node: InProcessNode) -> None:
         self._node = node
         self.results: dict[int, Result | RaftCacheError] = {}
 
-    def propose(self, epoch: int) -> None:
+    def propose(self, number: int) -> None:
         def done(result: Result | RaftCacheError) -> None:
-            assert epoch not in self.results, f"two results: {self.results[epoch]} and {result}"
-            self.results[epoch] = result
+            assert number not in self.results, f"two results: {self.results[number]} and {result}"
+            self.results[number] = result
 
-        self._node.engine.internal_proposals.propose(SHARD, SetOwnership(ALL_SLOTS, epoch), done)
+        self._node.engine.internal_proposals.propose(SHARD, AbortSplit(number), done)
 
 
-def epoch_of(node: InProcessNode) -> int:
+def aborted_split_of(node: InProcessNode) -> int:
     machine = node.replica().machine
     assert machine is not None
-    return machine.epoch
+    return machine.ownership.aborted_split
 
 
 def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
@@ -45,7 +42,7 @@ def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
         proposals.propose(7)
         nodes.run()
         assert isinstance(proposals.results[7], WriteResult)
-        nodes.until(lambda: {7} == {epoch_of(node) for node in nodes}, "all to apply it")
+        nodes.until(lambda: {7} == {aborted_split_of(node) for node in nodes}, "all to apply it")
 
 
 def test_only_the_leader_proposes() -> None:
@@ -70,7 +67,7 @@ def test_a_proposal_ends_with_its_term() -> None:
     nodes = InProcessCluster(3, batches_in_flight_max=1, leader_timeout_ns=60_000 * MS)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
-        before, proposals = epoch_of(leader), Proposals(leader)
+        before, proposals = aborted_split_of(leader), Proposals(leader)
         nodes.isolate(leader)
         nodes.put(leader, b"k")
         proposals.propose(7)
@@ -78,7 +75,7 @@ def test_a_proposal_ends_with_its_term() -> None:
         nodes.heal()
         nodes.make_leader(leader)
         assert isinstance(proposals.results[7], NotLeader)
-        assert before == epoch_of(leader)
+        assert before == aborted_split_of(leader)
 
 
 def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
@@ -86,13 +83,13 @@ def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
-        before, proposals = epoch_of(leader), Proposals(leader)
+        before, proposals = aborted_split_of(leader), Proposals(leader)
         leader.engine.leader_transfers.transfer(leader.replica())
         proposals.propose(7)
         nodes.until(lambda: bool(proposals.results), "the answer")
         assert isinstance(proposals.results[7], NotLeader)
         nodes.tick(5)
-        assert {before} == {epoch_of(node) for node in nodes}
+        assert {before} == {aborted_split_of(node) for node in nodes}
 
 
 @pytest.mark.slow
@@ -102,11 +99,11 @@ def test_own_proposals_are_bounded() -> None:
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         proposals = Proposals(leader)
-        for epoch in range(1, IN_FLIGHT_MAX + 3):
-            proposals.propose(epoch)
+        for number in range(1, IN_FLIGHT_MAX + 3):
+            proposals.propose(number)
         assert leader.engine.pending.bytes >= IN_FLIGHT_MAX * REQUEST_OVERHEAD_BYTES, "log entries are filled by it"
         put = nodes.put(leader, b"k")
-        refused = [epoch for epoch, result in proposals.results.items() if isinstance(result, Overloaded)]
+        refused = [number for number, result in proposals.results.items() if isinstance(result, Overloaded)]
         assert [IN_FLIGHT_MAX + 1, IN_FLIGHT_MAX + 2] == refused
         assert isinstance(put.result, WriteResult)
 
@@ -119,7 +116,7 @@ def test_who_proposes_again_at_once_stops_no_node() -> None:
     refused = 0
 
     def propose() -> None:
-        follower.engine.internal_proposals.propose(SHARD, SetOwnership(ALL_SLOTS, 7), again)
+        follower.engine.internal_proposals.propose(SHARD, AbortSplit(7), again)
 
     def again(result: Result | RaftCacheError) -> None:
         nonlocal refused

@@ -7,14 +7,13 @@ from typing import Any
 import pytest
 
 from raftcache.gateway.grpc.kv import watch as gateway_watch
-from raftcache.ids import Slot
 from raftcache.shard.request import Request
 from raftcache.shard.watch import hub
 from raftcache.shard.watch.history import PAGE_BYTES
 from raftcache.shard.watch.history_fetch import PUSH_COMMITS_TICKS
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.watch_position import WatchPosition
-from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Put, SetOwnership, Touch, Transaction
+from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Put, Touch, Transaction
 from raftcache.time_budget import SharedBudget
 from raftcache.v1.watch_pb2 import WatchCreate, WatchResponse
 from tests.framework.nodes.cluster import (
@@ -284,15 +283,6 @@ def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
         nodes.put(nodes[LEADER], key)
     position = WatchPosition(77, [(0, slot_of(high), 3), (slot_of(high), SLOT_COUNT, 0)]).encode()
     assert [high, high] == watching(nodes[LEADER], position=position).keys()
-
-
-def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
-    """When a shard gives slots away, its watchers end with a retryable error."""
-    nodes = cluster()
-    stream = watching(nodes[FOLLOWER])
-    nodes[LEADER].engine.internal_proposals.propose(SHARD, SetOwnership(((Slot(0), Slot(9)),), 99), lambda result: None)
-    nodes.until(lambda: stream.last.ended, "the end")
-    assert stream.last.error.retryable
 
 
 @pytest.mark.parametrize(

@@ -151,8 +151,6 @@ class Plan:
     """Whether leaders serve reads under a leader lease."""
     clock_drift_percent: int = 0
     """How much faster or slower than the world's some nodes' clocks run."""
-    births_ms: tuple[int, ...] = ()
-    """The times at which new shards are added."""
     features: tuple[str, ...] | None = None
     """The feature workloads to run, by their names in `workloads.features`. None lets the seed decide."""
     budget: str = ""
@@ -289,7 +287,6 @@ def reading_at_followers(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         spares=1,
         shards=1,
         operate_every_ms=draw.choice([150, 600]),
-        births_ms=(),
         clones=False,
         flips_node=0,
         degraded="",
@@ -346,7 +343,6 @@ def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         left_out=draw.choice(["down", "cut"]),
         one_at_a_time=False,
         operate_every_ms=0,
-        births_ms=(),
         clones=False,
         degraded="",
         features=(),
@@ -433,7 +429,6 @@ def _with_planner(plan: Plan) -> Plan:
         pipelines=0,
         pause_ms_max=400,
         operate_every_ms=0,
-        births_ms=(),
         clones=False,
         degraded="",
         slow_node_ticks=0,
@@ -482,7 +477,6 @@ def _with_damage(plan: Plan, budget: str) -> Plan:
         # A repair may need every other node, and a new shard has no other node at first.
         left_out="none",
         degraded="",
-        births_ms=(),
     )
 
 
@@ -551,9 +545,6 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
                 Fault(at_ms + 1 + clones.choice([0, 300]), "crash", node, for_ms=200, how=clones.choice(ENDS)),
                 Fault(at_ms + clones.choice([2_000, 3_000]), "clone", node, for_ms=clones.choice([0, 2_000, 2_000])),
             ]
-    births = random.Random(f"births {seed}")
-    if operated and births.random() < 0.3:
-        plan = replace(plan, births_ms=tuple(births.randrange(plan.safety_ms) for _ in range(2)))
     leases = random.Random(f"leases {seed}")
     plan = replace(
         plan,

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftcache.catalog.changes.membership import with_replica_change
-from raftcache.catalog.changes.new_shard import with_new_shard
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import PreconditionFailed, RaftCacheError
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 VOTERS_MIN = 3
-PAUSE_MS = 300
-"""The pause before a failed change is retried."""
 
 Transform = Callable[[ClusterMetadata], ClusterMetadata]
 
@@ -47,8 +44,6 @@ class Operator:
     def start(self) -> None:
         if self._world.plan.operate_every_ms:
             self._again()
-        for at_ms in self._world.plan.births_ms:
-            self._world.after(at_ms * MS, lambda: self._insist("births", _new_shard))
 
     def _again(self) -> None:
         world = self._world
@@ -109,29 +104,6 @@ class Operator:
 
         engine.replicated_metadata.update(joined, tell)
 
-    def _insist(self, what: str, wanted: Callable[[ClusterMetadata, random.Random], Transform]) -> None:
-        """Changes the cluster metadata through a random node, and retries until that succeeds or the world heals."""
-        world = self._world
-        draw = random.Random(f"{what} {world.seed} {world.now_ns}")
-        engines = [node.engine for node in world.nodes.values() if node.engine is not None]
-
-        def again() -> None:
-            world.after(PAUSE_MS * MS, lambda: self._insist(what, wanted))
-
-        def done(outcome: ClusterMetadata | RaftCacheError) -> None:
-            if isinstance(outcome, ClusterMetadata):
-                world.checker.count(what)
-            else:
-                again()
-
-        if world.healed:
-            return
-        if engines:
-            engine = draw.choice(engines)
-            engine.replicated_metadata.update(wanted(engine.metadata, draw), done)
-        else:
-            again()
-
     def _transfer(self, node: SimulatedNode) -> None:
         """Transfers a random leadership away from the node."""
         engine = node.engine
@@ -186,8 +158,3 @@ class Operator:
         if coming is None or seed > self._world.plan.cancels:
             raise PreconditionFailed("there is a change in progress")
         return with_replica_change(metadata, shard.shard, action="remove", node=NodeId(coming.node))
-
-
-def _new_shard(metadata: ClusterMetadata, draw: random.Random) -> Transform:
-    shard, nodes = ShardId(max(metadata.shards) + 1), draw.sample(sorted(metadata.nodes), VOTERS_MIN)
-    return lambda metadata: with_new_shard(metadata, shard, nodes)

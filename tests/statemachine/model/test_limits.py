@@ -6,11 +6,12 @@ from raftcache import config
 from raftcache.errors import BatchTooLarge, ConfigError, CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_KEY_BYTES_MAX
-from raftcache.statemachine.model.limits import CEILINGS, KEY_BYTES_CEILING, KvLimits
+from raftcache.statemachine.model.limits import CEILINGS, KEY_BYTES_CEILING, KvLimits, check_ranges
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
+    AbortSplit,
     CloseSession,
     CompareAndSwap,
     Comparison,
@@ -25,7 +26,6 @@ from raftcache.statemachine.operations import (
     PutMany,
     Scan,
     SessionStamp,
-    SetOwnership,
     Transaction,
 )
 
@@ -51,7 +51,7 @@ def test_valid_operation_passes_with_its_slot(operation: Operation) -> None:
     if isinstance(operation, Transaction):
         key = operation.then[0].key
     else:
-        assert not isinstance(operation, (Scan, PutMany, OpenSession, CloseSession, SetOwnership))
+        assert not isinstance(operation, (Scan, PutMany, OpenSession, CloseSession, AbortSplit))
         key = operation.key
     assert slot_of(key) == operation.check(LIMITS)
 
@@ -84,7 +84,7 @@ def test_operations_of_a_whole_shard_have_no_slot(operation: Operation) -> None:
         (Put(b"k", b"", namespace=9), InvalidRequest, ["namespace 9 is reserved"]),
         (Get(b"k", SYSTEM_NAMESPACE), InvalidRequest, ["namespace 1", "cluster's own"]),
         (Scan(b"", namespace=SYSTEM_NAMESPACE), InvalidRequest, ["cluster's own"]),
-        (SetOwnership((), 1), InvalidRequest, ["cluster itself"]),
+        (AbortSplit(1), InvalidRequest, ["cluster itself"]),
         (CloseSession(0), InvalidRequest, ["session is 0"]),
         (PutMany([], []), InvalidRequest, ["0 keys and 0 values"]),
         (PutMany([b"k"], []), InvalidRequest, ["1 keys and 0 values"]),
@@ -157,14 +157,14 @@ def test_internal_callers_may_use_the_system_namespace() -> None:
     transaction = Transaction((), (Put(b"foo", b"", namespace=1), Put(b"bar", b"", namespace=1)), namespace=1)
     for operation in (Get(b"k", 1), Put(b"k", b"", namespace=1), Scan(b"", namespace=1), transaction):
         assert Slot(-1) == operation.check(LIMITS, internal=True)
-    assert Slot(-1) == SetOwnership(((Slot(0), Slot(1)),), 3).check(LIMITS, internal=True)
+    assert Slot(-1) == AbortSplit(3).check(LIMITS, internal=True)
 
 
 @pytest.mark.parametrize("ranges", [((5, 5),), ((0, 16385),), ((5, 9), (8, 10)), ((5, 9), (0, 1)), ((-1, 4),)])
 def test_invalid_slot_ranges_are_refused(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
     """Ranges are non-empty, ascending, disjoint and inside the slots."""
     with pytest.raises(InvalidRequest, match="slot range"):
-        SetOwnership(ranges, 1).check(LIMITS, internal=True)
+        check_ranges(ranges)
 
 
 @pytest.mark.parametrize(

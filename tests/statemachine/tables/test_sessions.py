@@ -15,6 +15,7 @@ from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, firs
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
     CloseSession,
+    CloseShard,
     Command,
     CompareAndSwap,
     Failure,
@@ -30,7 +31,6 @@ from raftcache.statemachine.operations import (
     Result,
     SessionResult,
     SessionStamp,
-    SetOwnership,
     WriteResult,
 )
 from raftcache.statemachine.tables.meta import STATE_KEY
@@ -188,15 +188,13 @@ def test_refusals_are_kept_like_replies(shard: Shard) -> None:
 
 
 def test_a_wrong_shard_is_no_reply(shard: Shard) -> None:
-    """A WRONG_SHARD refusal is not stored as a reply, and replies stored before the slot moved are still returned."""
+    """A WRONG_SHARD refusal is not stored as a reply, and replies stored before the shard closed are still returned."""
     session = shard.open()
     first = shard.one(Increment(b"foo"), SessionStamp(session, 1, 1))
-    slot = slot_of(b"foo")
-    shard.one(SetOwnership(((Slot(0), slot),), 2))
+    shard.one(CloseShard(8, Slot(9), shard.machine.applied_index))
     assert first == shard.one(Increment(b"foo"), SessionStamp(session, 1, 1))
     assert "WRONG_SHARD" == shard.refused(Increment(b"foo"), SessionStamp(session, 2, 1)).reason
-    shard.one(SetOwnership(((slot, Slot(slot + 1)),), 3))
-    assert IncrementResult(2, 2) == shard.one(Increment(b"foo"), SessionStamp(session, 2, 1))  # type: ignore[arg-type]
+    assert [1] == list(shard.machine._sessions._sessions[session].replies)
 
 
 def test_session_ids_come_from_the_log_position(shard: Shard) -> None:

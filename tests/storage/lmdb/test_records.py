@@ -252,7 +252,6 @@ def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) 
         records,
         shard=ShardId(1),
         ranges=((Slot(0), Slot(SLOT_COUNT)),),
-        epoch=1,
         index=Index(0),
         term=Term(1),
         configuration=b"",

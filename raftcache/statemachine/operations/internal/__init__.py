@@ -6,5 +6,6 @@
 - `garbage`: deletes the pages that no collection uses any more.
 - `namespaces`: sets the shard's namespaces and quotas, and removes the keys of dropped namespaces.
 - `restore`: loads keys from a backup.
-- `system`: opens and closes client sessions, and sets the slots that the shard owns.
+- `split`: copies a shard into two new ones, closes it, and opens them.
+- `system`: opens and closes client sessions.
 """

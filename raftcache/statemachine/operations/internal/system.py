@@ -1,26 +1,16 @@
-"""The operations on a shard's own bookkeeping: its client sessions, and the slots that it owns.
-
-`StateMachine` executes them.
-"""
+"""The operations on a shard's client sessions, which `StateMachine` executes, and their base class."""
 
 from dataclasses import dataclass
 from struct import Struct
-from typing import Final
 
-from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits, check_integer, check_ranges
+from raftcache.statemachine.model.limits import KvLimits, check_integer
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.operations.operation import Operation
 
 _SESSION = Struct(">Q")
-_OWNERSHIP = Struct(">QH")
-_RANGE = Struct(">HH")
-
-RANGE_BYTES: Final = 8
-"""The bytes that one slot range counts for in the size of a request."""
 
 
 class SystemOperation(Operation):
@@ -107,45 +97,3 @@ class CloseSession(_SessionOperation):
         reader.allow(STAMPED)
         requester = reader.requester()
         return CloseSession(reader.unpack(_SESSION)[0], requester)
-
-
-@dataclass(slots=True)
-class SetOwnership(SystemOperation):
-    """A command that sets the shard's slots to exactly these `[lo, hi)` ranges, as of the metadata `epoch`.
-
-    Clients cannot send it.
-    """
-
-    ranges: tuple[tuple[Slot, Slot], ...]
-    epoch: int
-
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
-        """Validates the shard's new slot ranges and their epoch, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
-        """
-        if not internal:
-            raise InvalidRequest("SetOwnership is a command of the cluster itself; clients cannot send it")
-        check_integer("epoch", self.epoch, lo=0)
-        check_ranges(self.ranges)
-        return SHARD_WIDE
-
-    def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes, which grows with the number of slot ranges."""
-        return REQUEST_OVERHEAD_BYTES + RANGE_BYTES * len(self.ranges)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the shard's new slot ranges and their epoch to `writer`, for the Raft log or for another node."""
-        ranges = [_RANGE.pack(lo, hi) for lo, hi in self.ranges]
-        writer.write(body=(_OWNERSHIP.pack(self.epoch, len(ranges)), *ranges))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "SetOwnership":
-        """Reads an encoded command to set a shard's slot ranges from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(STAMPED)
-        epoch, count = reader.unpack(_OWNERSHIP)
-        ranges = [reader.unpack(_RANGE) for _ in range(count)]
-        return SetOwnership(tuple([(Slot(lo), Slot(hi)) for lo, hi in ranges]), epoch)

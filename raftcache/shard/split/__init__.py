@@ -1,0 +1,14 @@
+"""Splits a shard into two while it serves. The leader of that shard, the *parent*, does the work.
+
+1. The catalog lists two new shards, the *children*, and their Raft groups start (`catalog/changes/split.py`).
+2. The leader copies the parent's records into the children's logs, and copies again those that change meanwhile.
+3. When few changed records are left, it holds back all writes, copies the rest, and compares checksums.
+4. One entry in the parent's log closes it for good. That decides the split.
+5. The leader opens the children, and then the catalog records that they own the slots.
+
+Modules:
+- `splitter`: takes the next step of each split, from the cluster metadata and the parent's state.
+- `copy`: steps 2 to 4, within one term of the parent's leader.
+
+`statemachine/operations/internal/split.py` has the commands, and `docs/how-it-works/splits.md` explains the design.
+"""

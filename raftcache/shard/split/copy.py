@@ -1,0 +1,315 @@
+"""Copies a shard into its two children and closes it, within one term of its leader.
+
+    all records in key order ──► changed records, until few are left ──► writes wait: the rest, checksums, `CloseShard`
+                                              ▲                                     │
+                                              └───── that took too long ────────────┘
+
+Rules of this file:
+- one batch is in flight at a time, and the next is sent as soon as both children have responded. So the copy takes
+  turns with the node's other work, and is as fast as that allows;
+- if clients change records faster than they are copied, their writes are slowed to half the speed of the copy. So the
+  copy always catches up. While the children do not respond, writes are not slowed;
+- the children must have the parent's record count and hash before it closes. A lost change costs the split, never data;
+- nothing here is durable. The next leader cannot know which records of the children are out of date, so it aborts the
+  split, and the job begins again with new children.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftcache.catalog.shard_change import Split
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
+from raftcache.ids import Index, ShardId
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.replica.write_gates import SplitGate
+from raftcache.shard.request import CallbackSink, Request
+from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.shard.routing.router import Router
+from raftcache.shard.settings import MS
+from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import CloseShard, ImportRecords, Operation, Result, WriteResult
+from raftcache.statemachine.split import CopyBatch
+
+BATCH_BYTES: Final = 512 << 10
+"""The cost (see `CopyTracker`) of the records in one batch: some 500 small ones, which take a replica about 2 ms."""
+LAST_STEP_BYTES: Final = 1 << 20
+"""The last step begins when the changed records cost at most this much, which is two batches."""
+SLOW_WRITES_BYTES: Final = 128 << 20
+"""Writes are slowed at the latest when the changed records cost this much. Their keys then take some 20 MB."""
+ABORT_BYTES: Final = 8 * SLOW_WRITES_BYTES
+"""The split is aborted when the changed records cost this much, as they may while a child does not respond."""
+SLOWING_NS_MAX: Final = 100 * MS
+"""Writes are no longer slowed once a batch has been in flight for this long. A tick may pass before that is noticed."""
+PAUSE_NS: Final = 100 * MS
+"""How long writes wait for the last step before it is put off. A tick may pass before that is noticed."""
+SHORT_PAUSES: Final = 3
+"""How often the last step is tried within `PAUSE_NS`. Then the time doubles, for slow disks and distant nodes."""
+PAUSE_NS_MAX: Final = 32 * PAUSE_NS
+PAUSE_AGAIN_NS: Final = 1_000 * MS
+"""How long writes go on before the last step is tried again."""
+STALL_NS: Final = 60_000 * MS
+"""The split is aborted if its children have not started, or have taken no batch, for this long."""
+
+
+@dataclass(slots=True, frozen=True)
+class SplitContext:
+    """The components of a node that the splits of its shards work with."""
+
+    env: Env
+    registry: ReplicaRegistry
+    ready_queue: ReadyQueue
+    lifecycle: ReplicaLifecycle
+    router: Router
+    proposals: InternalProposals
+
+    def send(self, child: ShardId, operation: Operation, done: Callable[[Result | RaftCacheError], None]) -> None:
+        """Sends a write to the leader of the shard `child`, on whichever node. `done` gets its result or an error."""
+        deadline_ns = self.env.clock.monotonic_ns() + self.env.settings.leader_timeout_ns
+        request = Request(None, operation, SHARD_WIDE, deadline_ns, shard=child)
+        self.router.submit([request], CallbackSink(lambda reply: done(reply.result)))
+
+
+@dataclass(slots=True, frozen=True)
+class SplitFailure:
+    """Why a split must be aborted, in words for operators, and whether an attempt with new shards may succeed."""
+
+    why: str
+    may_retry: bool = True
+
+
+class ShardCopy:
+    """One leader's attempt to copy its shard into the two new shards of a split, and then to close it."""
+
+    def __init__(self, context: SplitContext, replica: Replica, machine: StateMachine, split: Split) -> None:
+        """Prepares the copy of the state `machine` of the leader `replica`. Nothing is sent before `start`."""
+        self.split = split
+        self.replica = replica
+        self.failure: SplitFailure | None = None
+        """Why the split must be aborted, or None while the copy goes on."""
+        self.is_started = False
+        self.copied_records = 0
+        """The number of records that the pass in key order has sent."""
+        self._context = context
+        self._clock = context.env.clock
+        self._machine = machine
+        self._term = replica.raft.term
+        self._tracker = CopyTracker()
+        self._gate = SplitGate(replica.raft, self._tracker)
+        self._numbers = dict.fromkeys(split.children, 0)
+        """The number of the last `ImportRecords` for each child."""
+        self._unconfirmed: dict[ShardId, ImportRecords] = {}
+        """The commands of the current batch that their child has not confirmed yet."""
+        self._to_resend: list[ShardId] = []
+        """The children whose command has failed, and is sent again at the next tick."""
+        self._last_error = ""
+        self._progress_ns = self._clock.monotonic_ns()
+        """When the current batch was sent or, between two batches, when the last one was confirmed."""
+        self._paced_until_ns = 0
+        """The time before which the setting `jobs.bytes-per-second` lets the pass in key order send nothing."""
+        self._changed_bytes_max = SLOW_WRITES_BYTES
+        """The cost of the changed records from which writes wait while the children keep up."""
+        self._pauses = 0
+        self._pause_began_ns = self._next_pause_ns = 0
+        self._compared: Index | None = None
+        """The log index as of which the last batch has compared the children's checksums, or None if it has not."""
+        self._is_closing = False
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the replica still leads in the term in which the copy began, with the same state machine."""
+        replica = self.replica
+        leads = replica.is_leader and replica.raft.term == self._term
+        return leads and replica.machine is self._machine and self._context.registry.is_running(replica)
+
+    @property
+    def percent(self) -> int:
+        """The percentage of the records that have been copied. It stays below 100."""
+        return min(99, 100 * self.copied_records // max(1, self._machine.record_count))
+
+    @property
+    def paused_ms(self) -> int:
+        """How long writes have been waiting for the last step."""
+        return (self._clock.monotonic_ns() - self._pause_began_ns) // MS
+
+    def waits_for(self) -> str:
+        """Returns what the copy is waiting for, in words for operators."""
+        if not self.is_started:
+            return "the two new shards to start"
+        if self._last_error:
+            return f"the new shards to take records ({self._last_error})"
+        if not self._tracker.has_passed_all:
+            return f"the records to be copied ({self.percent} %)"
+        return f"{len(self._tracker.changed)} changed records to be copied again"
+
+    def start(self) -> None:
+        """Begins to track the shard's changes and to send its records. Both children must have all their voters."""
+        self.is_started = True
+        self._machine.table.copy_tracker = self._tracker
+        self.replica.writes.add_gate(self._gate)
+        self.advance()
+
+    def stop(self) -> None:
+        """Ends the copy: changes are no longer tracked, and writes no longer wait. Later responses are ignored."""
+        if not self._gate.is_removed:
+            self._gate.is_removed = True
+            self._machine.table.copy_tracker = None
+            self._context.ready_queue.add(self.replica)
+
+    def fail(self, failure: SplitFailure) -> None:
+        """Ends the copy because of `failure`, unless it has failed before. The split must then be aborted."""
+        self.failure = self.failure or failure
+        self.stop()
+
+    def tick(self) -> None:
+        """Enforces the time limits of the copy, and repeats the commands that have failed."""
+        waited_ns = self._clock.monotonic_ns() - self._progress_ns
+        is_waiting = bool(self._unconfirmed) or not self.is_started
+        if self._tracker.changed_bytes > ABORT_BYTES or (is_waiting and waited_ns > STALL_NS):
+            self.fail(SplitFailure(f"it waited in vain for {self.waits_for()}"))
+            return
+        if waited_ns > SLOWING_NS_MAX:
+            self._gate.changed_bytes_max = 0
+        again, self._to_resend = self._to_resend, []
+        for child in again:
+            self._send(child)
+        self.advance()
+
+    def advance(self) -> None:
+        """Takes the next step of the copy if the last one has ended. Damage to the shard's state is passed to the
+        node's supervisor of replicas.
+        """
+        if not self.is_started or self._gate.is_removed or self._is_closing or not self.is_current:
+            return
+        now_ns = self._clock.monotonic_ns()
+        pause_ns_max = min(PAUSE_NS_MAX, PAUSE_NS << min(16, max(0, self._pauses - SHORT_PAUSES)))
+        is_compared = not self._unconfirmed and self._compared == self.replica.raft.last_index
+        if self._gate.blocks_all and not is_compared and now_ns - self._pause_began_ns > pause_ns_max:
+            self._resume_writes()
+        if self._unconfirmed:
+            return
+        try:
+            if not self._gate.blocks_all:
+                self._copy_or_pause(now_ns)
+            if self._gate.blocks_all:
+                self._take_last_step()
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._context.lifecycle.on_error(self.replica, error)
+
+    # --- While writes go on -------------------------------------------------------------------------------------------
+
+    def _copy_or_pause(self, now_ns: int) -> None:
+        """Sends the next batch while writes go on, or holds them back for the last step once little is left."""
+        tracker = self._tracker
+        batch = CopyBatch(self._machine.table, tracker, self.split.at)
+        if not tracker.has_passed_all:
+            # Changed records are best left for the end, because they may change again.
+            if 2 * tracker.changed_bytes > SLOW_WRITES_BYTES:
+                batch.add_changed(BATCH_BYTES // 2)
+            if now_ns >= self._paced_until_ns:
+                self._add_next_records(batch, now_ns)
+        elif min(tracker.changed_bytes, self._changed_bytes_max) <= LAST_STEP_BYTES and now_ns >= self._next_pause_ns:
+            # One log entry may exceed the limit on changed records, so it is enough that the limit has fallen.
+            self._pauses += 1
+            self._gate.blocks_all, self._pause_began_ns = True, now_ns
+            return
+        elif tracker.changed_bytes > LAST_STEP_BYTES:
+            # The limit starts at a safe distance, and falls by half of what is copied.
+            limit = min(self._changed_bytes_max, tracker.changed_bytes + 4 * LAST_STEP_BYTES)
+            self._changed_bytes_max = max(LAST_STEP_BYTES, limit - batch.add_changed(BATCH_BYTES) // 2)
+        self._send_batch(batch, compare=False)
+
+    def _add_next_records(self, batch: CopyBatch, now_ns: int) -> None:
+        """Adds the next records in key order to `batch`, and charges them to the setting `jobs.bytes-per-second`."""
+        count, size = batch.add_next(BATCH_BYTES)
+        self.copied_records += count
+        if rate := self._context.registry.metadata.settings.jobs_bytes_per_second:
+            # A paced copy is resumed only at a tick, so it may make up for one.
+            since_ns = max(self._paced_until_ns, now_ns - self._context.env.settings.tick_ns)
+            self._paced_until_ns = since_ns + size * NS_PER_SECOND // rate
+
+    # --- The last step ------------------------------------------------------------------------------------------------
+
+    def _take_last_step(self) -> None:
+        """Once the shard's log is applied, sends the remaining changes with the checksums. When the children have
+        confirmed those, it proposes to close the shard.
+        """
+        applied = self._machine.applied_index
+        if applied < self.replica.raft.last_index:
+            return
+        if self._compared == applied:
+            self._is_closing = True
+            close = CloseShard(self.split.first_child, self.split.at, applied)
+            self._context.proposals.propose(self.replica.shard, close, self._on_close_ended)
+            return
+        batch = CopyBatch(self._machine.table, self._tracker, self.split.at)
+        batch.add_changed(2 * LAST_STEP_BYTES)
+        self._send_batch(batch, compare=not self._tracker.changed)
+
+    def _on_close_ended(self, outcome: Result | RaftCacheError) -> None:
+        """Lets writes go on if the shard has not closed. If the outcome is unknown, the entry may still close it, but
+        only before any of those writes.
+        """
+        self._is_closing = False
+        if self._machine.is_open:
+            self._resume_writes()
+
+    def _resume_writes(self) -> None:
+        """Puts the last step off, and lets the writes that have waited for it go on."""
+        self._gate.blocks_all, self._compared = False, None
+        self._changed_bytes_max = SLOW_WRITES_BYTES
+        self._next_pause_ns = self._clock.monotonic_ns() + PAUSE_AGAIN_NS
+        self._context.ready_queue.add(self.replica)
+
+    # --- Sending ------------------------------------------------------------------------------------------------------
+
+    def _send_batch(self, batch: CopyBatch, *, compare: bool) -> None:
+        """Sends each child its part of `batch`. With `compare`, each must then match the shard's records in its slots."""
+        machine = self._machine
+        ((lo, hi),) = machine.ranges
+        halves = (lo, self.split.at), (self.split.at, hi)
+        for child, part, slots in zip(self.split.children, batch.parts, halves, strict=True):
+            if part.records or compare:
+                self._numbers[child] += 1
+                checksum = machine.table.hashes.of_range(*slots) if compare else None
+                self._unconfirmed[child] = ImportRecords(
+                    self._term, self._numbers[child], machine.revision, part.record_keys, part.records, checksum
+                )
+        self._compared = machine.applied_index if compare else None
+        self._progress_ns = self._clock.monotonic_ns()
+        self._gate.changed_bytes_max = self._changed_bytes_max if self._unconfirmed else 0
+        if self.replica.writes.has_queued:
+            self._context.ready_queue.add(self.replica)
+        for child in list(self._unconfirmed):
+            self._send(child)
+
+    def _send(self, child: ShardId) -> None:
+        """Sends the child the command that it has not confirmed yet."""
+        self._context.send(child, self._unconfirmed[child], partial(self._on_imported, child))
+
+    def _on_imported(self, child: ShardId, outcome: Result | RaftCacheError) -> None:
+        """Handles a child's response to a batch, and sends the next batch once both have taken theirs."""
+        if self._gate.is_removed:
+            return
+        if isinstance(outcome, PreconditionFailed):
+            self.fail(SplitFailure(f"shard {self.replica.shard} got another leader during the copy"))
+        elif isinstance(outcome, InvalidRequest):
+            self.fail(SplitFailure(f"shard {child} refused the copy: {outcome.message}"))
+        elif isinstance(outcome, RaftCacheError):
+            self._last_error = outcome.message
+            self._to_resend.append(child)
+        elif isinstance(outcome, WriteResult) and outcome.succeeded:
+            del self._unconfirmed[child]
+            self._last_error = ""
+            self.advance()
+        else:
+            differs = f"the copy in shard {child} differs from the original, so a state is damaged or there is a bug"
+            self.fail(SplitFailure(differs, may_retry=False))

@@ -1,0 +1,55 @@
+"""Tracks which records of a shard a split has yet to copy, while clients go on writing.
+
+    D ......... cursor ......... end of the keys
+      copied, except       not copied yet, so
+      those in `changed`   changes need no note
+
+It exists only at the leader that makes the copy, and never affects the replicated state.
+"""
+
+from typing import Final
+
+from raftcache.statemachine.model.layout import TABLE_DATA, table_end
+
+RECORD_COST_BYTES: Final = 1 << 10
+"""The fixed cost of copying one record, as the number of bytes that take equally long."""
+_END: Final = table_end(TABLE_DATA)
+
+
+class CopyTracker:
+    """The progress of copying a shard's records in key order, and the records that have changed since they were
+    copied. The *cost* of a record is its size plus `RECORD_COST_BYTES`.
+    """
+
+    def __init__(self) -> None:
+        self.cursor = TABLE_DATA
+        """The record key below which every record has been copied once."""
+        self.changed: dict[bytes, int] = {}
+        """The cost of each record below `cursor` that was written or deleted since it was copied, by record key."""
+        self.changed_bytes = 0
+        """The total cost of the records in `changed`."""
+
+    @property
+    def has_passed_all(self) -> bool:
+        """Whether every record has been copied once, so that only changed ones remain."""
+        return self.cursor == _END
+
+    def on_changed(self, record_key: bytes, size: int) -> None:
+        """Notes that the record under `record_key` was deleted, or was written and now has `size` bytes."""
+        if record_key < self.cursor:
+            cost = RECORD_COST_BYTES + size
+            self.changed_bytes += cost - self.changed.get(record_key, 0)
+            self.changed[record_key] = cost
+
+    def take_changed(self, bytes_max: int) -> list[bytes]:
+        """Removes and returns the keys of changed records, oldest change first, until their cost reaches `bytes_max`."""
+        taken: list[bytes] = []
+        left = self.changed_bytes - bytes_max
+        for record_key, cost in self.changed.items():
+            if self.changed_bytes <= left:
+                break
+            taken.append(record_key)
+            self.changed_bytes -= cost
+        for record_key in taken:
+            del self.changed[record_key]
+        return taken

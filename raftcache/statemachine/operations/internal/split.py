@@ -1,0 +1,315 @@
+"""The four commands of a shard split. Clients can send none of them.
+
+A shard never changes its slots. A split copies the records of a shard, the *parent*, into two new shards, its
+*children*, and then closes the parent for good:
+
+    parent's log    ... writes ...           CloseShard            (or AbortSplit, and the parent stays open)
+    child's log     ImportRecords ... ImportRecords      OpenShard ... writes ...
+
+No command has an effect outside its own state machine. So replay, snapshots and repairs need to know nothing of splits.
+The parent's leader sends all four commands (`shard/split/`).
+
+Rules of this file:
+- A split is identified by the id of its first child. The second child has the next id, and ids only grow.
+- The parent's log decides: it accepts either `CloseShard` or `AbortSplit` for a split, and never both.
+- Every command may arrive twice or late, and then changes nothing.
+"""
+
+from dataclasses import dataclass, replace
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.statemachine.model.layout import TABLE_DATA, MalformedBytes, is_sealed
+from raftcache.statemachine.model.limits import KvLimits, check_ranges
+from raftcache.statemachine.model.result_codec import encode_column, read_column
+from raftcache.statemachine.model.results import Failure, WriteResult
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
+from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
+from raftcache.statemachine.tables.namespaces import UNLIMITED, QuotaAllocation, QuotaShare, read_allocation
+from raftcache.statemachine.tables.state_hash import HASH_BYTES
+
+_IMPORT: Final = Struct(">QQQIB")
+_CHECKSUM: Final = Struct(">Q16s")
+_CLOSE: Final = Struct(">IHQ")
+_ABORT: Final = Struct(">I")
+_OPEN: Final = Struct(">IHHHHQQ")
+_TOTALS: Final = Struct(">QQQQQ")
+
+
+class SplitOperation(Operation):
+    """The base class of the commands with which a shard is split into two new ones."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def grows() -> bool:
+        """Returns False: the command adds no data, so a split can end even when the disk is full."""
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Returns `SHARD_WIDE` (no single slot), because the command concerns a whole shard.
+
+        Raises: `InvalidRequest` if the request is not `internal` to the cluster.
+        """
+        if not internal:
+            raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
+        return SHARD_WIDE
+
+    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+        """Applies the command to a shard's slots and phase (`ownership`) and to its keys (`table`), and returns the
+        result. The command is number `position`, counted from 0, in the log entry `index`.
+        """
+        raise NotImplementedError
+
+
+@dataclass(slots=True)
+class ImportRecords(SplitOperation):
+    """A command that copies stored records of a shard that is being split into one of its two new shards.
+
+    Result: a `WriteResult`, which fails if the new shard does not match `checksum` afterwards. A `Failure` says that the
+    command is out of sequence, or that the shard has taken records from the leader of another term.
+    """
+
+    term: Term
+    """The term of the parent's leader. A new shard takes records from one leader only, because the next leader does
+    not know which of them are out of date.
+    """
+    number: int
+    """The position of this command among those for the new shard, counted from 1."""
+    revision: Revision
+    """The parent's revision when the records were read. No record may be newer than its shard."""
+    record_keys: list[bytes]
+    records: list[bytes]
+    """The record of each key, byte for byte as the parent stores it. An empty one means that the key is absent."""
+    checksum: tuple[int, int] | None = None
+    """The number of records and the state hash that the new shard must have afterwards, or None if more will come."""
+
+    @staticmethod
+    def grows() -> bool:
+        """Returns True, because the copy takes disk space."""
+        return True
+
+    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+        """Writes the records to `table` if this is the next command from the parent's leader. If it is the last one
+        again, only its result is repeated.
+        """
+        is_next = self.number == ownership.import_number + 1
+        in_sequence = is_next or self.number == ownership.import_number
+        if ownership.phase is not ShardPhase.FILLING or ownership.import_term not in (0, self.term) or not in_sequence:
+            return Failure(
+                PreconditionFailed.reason,
+                f"shard {ownership.shard} does not take copy {self.number} of term {self.term}; nothing was changed",
+            )
+        if is_next:
+            pairs = list(zip(self.record_keys, self.records, strict=True))
+            if not all(key.startswith(TABLE_DATA) and (not record or is_sealed(key, record)) for key, record in pairs):
+                return Failure(InvalidRequest.reason, "a copied record fails its checksum; nothing was changed")
+            ownership.import_term, ownership.import_number = self.term, self.number
+            table.revision = max(table.revision, self.revision)
+            for key, record in pairs:
+                table.import_record(key, record or None)
+        hashes = table.hashes
+        return WriteResult(
+            table.revision, self.checksum is None or self.checksum == (hashes.record_count(), hashes.total())
+        )
+
+    def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its keys and records, and their overhead."""
+        size = sum(map(len, self.record_keys)) + sum(map(len, self.records))
+        return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.records) + size
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the copied records and their place in the sequence to `writer`, for the log or for another node."""
+        body = [_IMPORT.pack(self.term, self.number, self.revision, len(self.records), self.checksum is not None)]
+        if self.checksum is not None:
+            body.append(_CHECKSUM.pack(self.checksum[0], self.checksum[1].to_bytes(HASH_BYTES, "big")))
+        writer.write(body=(*body, encode_column(self.record_keys), encode_column(self.records)))
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "ImportRecords":
+        """Reads an encoded command to copy records into a new shard. Raises: `MalformedBytes`, `struct.error`."""
+        reader.allow(STAMPED)
+        term, number, revision, count, has_checksum = reader.unpack(_IMPORT)
+        if has_checksum > 1:
+            raise MalformedBytes(f"operation before {reader.at}: {has_checksum} is neither true nor false")
+        checksum = None
+        if has_checksum:
+            record_count, state_hash = reader.unpack(_CHECKSUM)
+            checksum = record_count, int.from_bytes(state_hash, "big")
+        record_keys, reader.at = read_column(reader.data, reader.at, count)
+        records, reader.at = read_column(reader.data, reader.at, count)
+        return ImportRecords(term, number, revision, record_keys, records, checksum)
+
+
+@dataclass(slots=True)
+class CloseShard(SplitOperation):
+    """The command that decides a split: the shard stops serving for good, and its two children take over its slots.
+
+    Result: a `WriteResult`, which fails if the split was aborted, or if another command has come in between.
+    """
+
+    split: ShardId
+    """The id of the first child."""
+    at: Slot
+    """The first slot of the second child."""
+    after: Index
+    """The log index as of which the children were found to hold exactly the shard's records."""
+
+    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+        """Closes the shard if this is the first command after the log index `after`, and the split was not aborted."""
+        follows = index == self.after + 1 and position == 0
+        closes = ownership.phase is ShardPhase.OPEN and self.split > ownership.aborted_split and follows
+        if closes:
+            ownership.phase, ownership.split, ownership.split_at = ShardPhase.CLOSED, self.split, self.at
+        return WriteResult(table.revision, closes)
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the split's id, its slot and the compared log index to `writer`, for the log."""
+        writer.write(body=(_CLOSE.pack(self.split, self.at, self.after),))
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "CloseShard":
+        """Reads an encoded command to close a shard. Raises: `MalformedBytes`, `struct.error`."""
+        reader.allow(STAMPED)
+        split, at, after = reader.unpack(_CLOSE)
+        return CloseShard(split, at, after)
+
+
+@dataclass(slots=True)
+class AbortSplit(SplitOperation):
+    """A command after which a split can no longer close its shard, so that the split's children may be deleted.
+
+    Result: a `WriteResult`, which fails if the shard is closed already.
+    """
+
+    split: ShardId
+    """The id of the first child."""
+
+    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+        """Records that this split and all earlier ones are aborted, if the shard is open."""
+        is_open = ownership.phase is ShardPhase.OPEN
+        if is_open:
+            ownership.aborted_split = max(ownership.aborted_split, self.split)
+        return WriteResult(table.revision, is_open)
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the split's id to `writer`, for the log."""
+        writer.write(body=(_ABORT.pack(self.split),))
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "AbortSplit":
+        """Reads an encoded command to abort a split. Raises: `MalformedBytes`, `struct.error`."""
+        reader.allow(STAMPED)
+        return AbortSplit(reader.unpack(_ABORT)[0])
+
+
+@dataclass(slots=True)
+class NamespaceTotals:
+    """What a closed shard holds of one namespace, and how many of its keys it has evicted, expired and created."""
+
+    record_bytes: int
+    keys: int
+    evictions: int
+    expirations: int
+    creations: int
+
+
+@dataclass(slots=True)
+class OpenShard(SplitOperation):
+    """A command that lets a new shard serve its slots, where the closed shard from which it was split has left off.
+
+    Result: a `WriteResult`. It succeeds also if the shard was opened before.
+    """
+
+    parent: ShardId
+    parent_slots: tuple[Slot, Slot]
+    """The half-open range of slots that the parent had."""
+    slots: tuple[Slot, Slot]
+    """The half-open range of slots that the new shard gets."""
+    revision: Revision
+    """The parent's last revision."""
+    clock_ms: int
+    """The parent's shard time, by which keys expire. It may be far from the wall clock."""
+    allocation: QuotaAllocation
+    """The parent's namespaces, and its share of their quotas."""
+    totals: list[NamespaceTotals]
+    """The parent's usage and counters for each namespace of `allocation`, in the same order."""
+
+    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+        """Gives a shard that is still filling its slots, and the parent's revision, time, namespaces and counters."""
+        if ownership.phase is ShardPhase.FILLING:
+            ownership.phase, ownership.ranges, ownership.parent = ShardPhase.OPEN, (self.slots,), self.parent
+            ownership.first_revision = table.revision = table.compacted_revision = self.revision
+            table.clock_ms = max(table.clock_ms, self.clock_ms)
+            self._inherit_namespaces(table)
+        return WriteResult(table.revision)
+
+    def _inherit_namespaces(self, table: KeyTable) -> None:
+        """Gives the new shard the parent's namespaces, with its part of their quota shares and of their counters."""
+        namespaces, shares = table.namespaces, []
+        inherited = list(zip(self.allocation.shares, self.totals, strict=True))
+        for share, totals in inherited:
+            if is_pinned(share.namespace.number):
+                shares.append(share)  # Only one shard can hold its keys, so every shard has its whole quota.
+                continue
+            used = namespaces.usage(share.namespace.number)
+            bytes_max = self._part_of_share(share.bytes_max, held=used.record_bytes, parent_held=totals.record_bytes)
+            keys_max = self._part_of_share(share.keys_max, held=used.keys, parent_held=totals.keys)
+            shares.append(QuotaShare(share.namespace, bytes_max, keys_max))
+        namespaces.adopt(replace(self.allocation, shares=tuple(shares)))
+        for share, totals in inherited:
+            number = share.namespace.number
+            stats = namespaces.stats[number]
+            # Transactions compare this count, so it must not begin again.
+            stats.creations = totals.creations
+            # Statistics add up the shards, so only one child continues the parent's counts.
+            slot = pinned_slot(number) if is_pinned(number) else self.parent_slots[0]
+            if self.slots[0] <= slot < self.slots[1]:
+                stats.evictions, stats.expirations = totals.evictions, totals.expirations
+
+    def _part_of_share(self, share: int, *, held: int, parent_held: int) -> int:
+        """Returns the new shard's part of the parent's quota `share`, in bytes or in keys: what it holds (`held`) of
+        all that the parent held, and a part of the unused quota in proportion to its slots. The parts of the two
+        children add up to at most `share`.
+        """
+        if share == UNLIMITED:
+            return share
+        if parent_held > share:
+            return share * held // parent_held
+        (lo, hi), (parent_lo, parent_hi) = self.slots, self.parent_slots
+        return held + (share - parent_held) * (hi - lo) // (parent_hi - parent_lo)
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the slots of the new shard and of its parent, and returns `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
+        """
+        check_ranges((self.slots,))
+        check_ranges((self.parent_slots,))
+        return SplitOperation.check(self, limits, internal=internal)
+
+    def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes, which grows with the namespaces."""
+        return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.totals))
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the new shard's slots and all that it inherits to `writer`, for the log or for another node."""
+        head = _OPEN.pack(self.parent, *self.parent_slots, *self.slots, self.revision, self.clock_ms)
+        totals = [
+            _TOTALS.pack(of.record_bytes, of.keys, of.evictions, of.expirations, of.creations) for of in self.totals
+        ]
+        writer.write(body=(head, self.allocation.encode(), *totals))
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "OpenShard":
+        """Reads an encoded command to open a new shard. Raises: `MalformedBytes`, `struct.error`."""
+        reader.allow(STAMPED)
+        parent, parent_lo, parent_hi, lo, hi, revision, clock_ms = reader.unpack(_OPEN)
+        allocation, reader.at = read_allocation(reader.data, reader.at)
+        totals = [NamespaceTotals(*reader.unpack(_TOTALS)) for _ in allocation.shares]
+        return OpenShard(parent, (parent_lo, parent_hi), (lo, hi), revision, clock_ms, allocation, totals)

@@ -1,0 +1,91 @@
+"""Reads from a shard's state machine what its leader needs to split it: the records to copy, and the commands that
+open the two new shards. Nothing here changes the replicated state.
+"""
+
+from dataclasses import dataclass
+
+from raftcache.ids import ShardId, Slot
+from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import TABLE_DATA, slot_of_record, table_end, verify_record
+from raftcache.statemachine.operations.internal.split import NamespaceTotals, OpenShard
+from raftcache.statemachine.tables.keys import KeyTable
+
+
+@dataclass(slots=True)
+class CopiedRecords:
+    """Stored records that are to be copied to one new shard, in the form of `ImportRecords`."""
+
+    record_keys: list[bytes]
+    records: list[bytes]
+    """The record of each key. An empty one means that the key was deleted."""
+
+
+class CopyBatch:
+    """One step of a split's copy: some records of the shard, divided between its two children by their slots."""
+
+    def __init__(self, table: KeyTable, tracker: CopyTracker, at: Slot) -> None:
+        """Creates an empty batch for copying `table`. `at` is the first slot of the second child."""
+        self.parts = (CopiedRecords([], []), CopiedRecords([], []))
+        """The records for the first and for the second child."""
+        self._table = table
+        self._tracker = tracker
+        self._at = at
+
+    def add_changed(self, bytes_max: int) -> int:
+        """Adds records that have changed since they were copied, up to a cost of about `bytes_max` (see `CopyTracker`).
+        Returns their cost.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        before = self._tracker.changed_bytes
+        for record_key in self._tracker.take_changed(bytes_max):
+            self._add(record_key, self._table.records.get(record_key) or b"")
+        return before - self._tracker.changed_bytes
+
+    def add_next(self, bytes_max: int) -> tuple[int, int]:
+        """Adds the next records in key order, up to a cost of about `bytes_max` (see `CopyTracker`), and moves the
+        tracker's cursor past them. Returns their number and their size in bytes.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        end = table_end(TABLE_DATA)
+        count = size = 0
+        for record_key, record in self._table.records.scan(self._tracker.cursor, end):
+            if size + count * RECORD_COST_BYTES >= bytes_max:
+                end = record_key
+                break
+            self._add(record_key, record)
+            count += 1
+            size += len(record_key) + len(record)
+        self._tracker.cursor = end
+        return count, size
+
+    def _add(self, record_key: bytes, record: bytes) -> None:
+        """Verifies a record unless it is empty, and adds it to the part of the child that gets its slot."""
+        if record:
+            verify_record(record_key, record)
+        part = self.parts[0] if slot_of_record(record_key) < self._at else self.parts[1]
+        part.record_keys.append(record_key)
+        part.records.append(record)
+
+
+def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]:
+    """Returns the command that opens each child of the closed shard `parent`, by the child's id. `now_ms` is the
+    parent's current shard time, by which keys expire.
+    """
+    ownership, namespaces = parent.ownership, parent.namespaces
+    totals = []
+    for share in namespaces.allocation.shares:
+        used, stats = namespaces.usage(share.namespace.number), namespaces.stats[share.namespace.number]
+        totals.append(
+            NamespaceTotals(used.record_bytes, used.keys, stats.evictions, stats.expirations, stats.creations)
+        )
+    ((lo, hi),) = ownership.ranges
+    clock_ms = max(now_ms, parent.clock_ms)
+    return {
+        ShardId(ownership.split + place): OpenShard(
+            parent.shard, (lo, hi), slots, parent.revision, clock_ms, namespaces.allocation, totals
+        )
+        for place, slots in enumerate([(lo, ownership.split_at), (ownership.split_at, hi)])
+    }

@@ -1,0 +1,308 @@
+"""Splits of a shard in a running cluster: what clients see, and how a split ends when something fails."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from raftcache.catalog.jobs import JobState
+from raftcache.catalog.metadata import with_setting
+from raftcache.catalog.shard_change import ClosedShard, Split
+from raftcache.errors import SessionExpired, WrongShard
+from raftcache.ids import ShardId
+from raftcache.shard.request import Consistency
+from raftcache.shard.routing.forwarding import decode_requests
+from raftcache.shard.rpc.messages import FORWARD
+from raftcache.shard.split.copy import LAST_STEP_BYTES
+from raftcache.statemachine.operations import (
+    GetResult,
+    ImportRecords,
+    Increment,
+    IncrementResult,
+    OpenSession,
+    OpenShard,
+    Operation,
+    Put,
+    PutMany,
+    Scan,
+    SessionResult,
+    SessionStamp,
+    WriteResult,
+)
+from tests.framework.fakes.disk import SimulatedCrash
+from tests.framework.nodes.cluster import (
+    CATALOG,
+    SHARD,
+    ProcessEnded,
+    RecordedRpc,
+    administer,
+    at_end_nothing_in_flight,
+    join,
+)
+from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, LOWER, MIDDLE, UPPER, SplitCluster
+
+
+def loaded(keys: int = 20) -> SplitCluster:
+    """Returns a cluster whose shard has `LOW_KEY`, `HIGH_KEY` and so many other keys."""
+    nodes = SplitCluster()
+    names = [LOW_KEY, HIGH_KEY, *[b"k%d" % number for number in range(keys)]]
+    nodes.ask(nodes[2], PutMany(names, [b"old"] * len(names)), shard=SHARD)
+    return nodes
+
+
+def set_setting(nodes: SplitCluster, name: str, value: str) -> None:
+    nodes[1].engine.replicated_metadata.update(lambda metadata: with_setting(metadata, name, value), lambda _: None)
+    nodes.run()
+
+
+def hold(nodes: SplitCluster, selects: Callable[[Operation], bool]) -> None:
+    """Holds back the forwarded operations that `selects` chooses, and ticks until there is one."""
+
+    def is_held(call: RecordedRpc) -> bool:
+        return call.kind == FORWARD.number and any(
+            selects(each.operation) for each in decode_requests(call.payload, 0)[1]
+        )
+
+    nodes.hold_calls = is_held
+    nodes.until(lambda: bool(nodes.held), "the step of the split")
+
+
+def release(nodes: SplitCluster, *, for_good: bool = True) -> None:
+    if for_good:
+        nodes.hold_calls = lambda call: False
+    held, nodes.held = nodes.held, []
+    for call in held:
+        nodes.let_go(call)
+    nodes.run()
+
+
+def is_copy(operation: Operation) -> bool:
+    return isinstance(operation, ImportRecords)
+
+
+def is_last_copy(operation: Operation) -> bool:
+    return isinstance(operation, ImportRecords) and operation.checksum is not None
+
+
+def is_open(operation: Operation) -> bool:
+    return isinstance(operation, OpenShard)
+
+
+def test_children_serve_all_keys_and_the_parent_is_removed_later() -> None:
+    """After a split each key is served by the child of its slot. The parent's replicas go after `split.retention`."""
+    nodes = loaded(1500)
+    revision = nodes.machine(SHARD).revision
+    with at_end_nothing_in_flight(nodes):
+        assert (LOWER, UPPER) == nodes.split()
+        assert 1502 == nodes.machine(LOWER).record_count + nodes.machine(UPPER).record_count
+        for node in nodes:
+            assert [b"old", b"old"] == [nodes.value(key, node) for key in (LOW_KEY, HIGH_KEY)]
+        written = nodes.put(nodes[3], HIGH_KEY).reply
+        assert (UPPER, WriteResult(revision + 1)) == (written.shard, written.result)
+    assert isinstance(nodes[1].engine.metadata.shards[SHARD].change, ClosedShard)
+    assert nodes.lead(LOWER) is not nodes.lead(UPPER)
+    set_setting(nodes, "split.retention", "1s")
+    nodes.until(lambda: not any(node.engine.local(SHARD) for node in nodes), "the parent's replicas to be deleted")
+    assert (4, 5) == nodes.split(UPPER, 12_000)
+    assert b"v" == nodes.value(HIGH_KEY)
+
+
+def test_writes_during_the_copy_reach_the_children() -> None:
+    """A key that changes after it was copied is copied again."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    assert isinstance(nodes.put(nodes[1], LOW_KEY, b"new").result, WriteResult)
+    release(nodes)
+    assert JobState.DONE is nodes.end_of(job).state
+    assert b"new" == nodes.value(LOW_KEY)
+
+
+@pytest.mark.parametrize("step", [is_last_copy, is_open])
+def test_requests_wait_for_the_children_and_need_no_tick(step: Callable[[Operation], bool]) -> None:
+    """Requests that meet the end of a split get no error, and are served as soon as the children are open."""
+    nodes = loaded()
+    nodes.begin_split()
+    hold(nodes, step)
+    writes = [nodes.ask(node, Increment(b"{%b}n" % key)) for node in nodes for key in (LOW_KEY, HIGH_KEY)]
+    reads = [nodes.get(node, key) for node in nodes for key in (LOW_KEY, HIGH_KEY)]
+    reads += [nodes.get(node, key, consistency=Consistency.STALE) for node in nodes for key in (LOW_KEY, HIGH_KEY)]
+    assert not all(write.request.replied for write in writes)
+    release(nodes)
+    assert [1, 1, 2, 2, 3, 3] == sorted(write.result.value for write in writes)  # type: ignore[attr-defined]
+    assert all(isinstance(read.result, GetResult) and read.result.entry for read in reads)
+
+
+def test_slow_last_step_is_put_off() -> None:
+    """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_last_copy)
+    write = nodes.put(nodes[1], LOW_KEY, b"new")
+    assert not write.request.replied
+    nodes.tick(2)
+    assert SHARD == write.reply.shard
+    release(nodes)
+    assert JobState.DONE is nodes.end_of(job).state
+    assert b"new" == nodes.value(LOW_KEY)
+
+
+def test_closed_parent_answers_retries_and_proves_the_others_had_no_effect() -> None:
+    """A write in a session of the parent gets its saved reply, or `WrongShard`. Once the parent is gone, its session
+    has expired.
+    """
+    nodes = loaded()
+    opened = nodes.ask(nodes[1], OpenSession(), shard=SHARD).result
+    assert isinstance(opened, SessionResult)
+    applied, new = SessionStamp(opened.session, 1, 1), SessionStamp(opened.session, 2, 1)
+    first = nodes.ask(nodes[1], Increment(b"n"), stamp=applied).result
+    assert isinstance(first, IncrementResult)
+    nodes.split()
+    for node in nodes:
+        assert first == nodes.ask(node, Increment(b"n"), stamp=applied).result
+        assert isinstance(nodes.ask(node, Increment(b"n"), stamp=new).result, WrongShard)
+        assert isinstance(nodes.ask(node, Scan(b""), shard=SHARD).result, WrongShard)
+    set_setting(nodes, "split.retention", "1s")
+    nodes.until(lambda: all(SHARD not in node.engine.metadata.shards for node in nodes), "the parent to be removed")
+    for node in nodes:
+        assert isinstance(nodes.ask(node, Increment(b"n"), stamp=applied).result, SessionExpired)
+        assert isinstance(nodes.ask(node, Increment(b"n"), stamp=applied, shard=SHARD).result, SessionExpired)
+        assert isinstance(nodes.ask(node, Scan(b""), shard=SHARD).result, WrongShard)
+    assert b"1" == nodes.value(b"n")
+
+
+def test_new_leader_begins_again_with_new_children() -> None:
+    """If the parent loses its leader during the copy, its children are deleted, and the job succeeds with others."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_last_copy)
+    nodes.held.clear()
+    nodes.hold_calls = lambda call: False
+    nodes[2].crash()
+    nodes.tick(30)
+    nodes[2].start()
+    ended = nodes.end_of(job)
+    assert (JobState.DONE, 1) == (ended.state, ended.retries)
+    assert [4, 5] == list(nodes[1].engine.registry.owners)
+    nodes.until(lambda: not any(node.engine.local(LOWER) for node in nodes), "the first children to be deleted")
+    assert b"old" == nodes.value(HIGH_KEY)
+
+
+def test_new_leader_opens_the_children_of_a_closed_parent() -> None:
+    """If the parent loses its leader after it has closed, the next one finishes the split."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_open)
+    nodes.held.clear()
+    nodes.hold_calls = lambda call: False
+    nodes[2].crash()
+    ended = nodes.end_of(job)
+    assert (JobState.DONE, 0) == (ended.state, ended.retries)
+    assert [b"old", b"old"] == [nodes.value(key) for key in (LOW_KEY, HIGH_KEY)]
+
+
+@pytest.mark.parametrize(("step", "state"), [(is_copy, JobState.CANCELLED), (is_open, JobState.DONE)])
+def test_cancel_counts_until_the_parent_closes(step: Callable[[Operation], bool], state: JobState) -> None:
+    """A cancelled split leaves the parent as it was, unless the parent has closed already."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, step)
+    administer(nodes, nodes[1].administration.jobs.cancel(job))
+    nodes.tick(2)
+    release(nodes)
+    ended = nodes.end_of(job)
+    assert (state, state is JobState.DONE) == (ended.state, "too late" in ended.note)
+    assert ([SHARD] if state is JobState.CANCELLED else [LOWER, UPPER]) == list(nodes[1].engine.registry.owners)
+    assert isinstance(nodes.put(nodes[1], LOW_KEY).result, WriteResult)
+
+
+def test_lost_change_costs_the_split_and_no_data() -> None:
+    """If a changed record is not copied again, the checksums differ, the job fails, and the parent goes on serving."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    nodes.put(nodes[1], LOW_KEY, b"new")
+    tracker = nodes.machine(SHARD).table.copy_tracker
+    assert tracker is not None
+    tracker.take_changed(LAST_STEP_BYTES)
+    release(nodes)
+    ended = nodes.end_of(job)
+    assert (JobState.FAILED, True) == (ended.state, "differs from the original" in ended.note)
+    assert {CATALOG, SHARD} == set(nodes[1].engine.metadata.shards)
+    assert b"new" == nodes.value(LOW_KEY)
+
+
+@pytest.mark.slow
+def test_writes_that_outrun_the_copy_are_slowed() -> None:
+    """The split ends although a client always changes more than a batch of the copy carries."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    writes, keys, value = [], iter(range(10**6)), bytes(100_000)
+    for _ in range(200):
+        if not nodes.job(job).is_open:
+            break
+        if all(write.request.replied for write in writes):
+            writes += [nodes.ask(nodes[2], Put(b"{bar}%d" % (next(keys) % 200), value), run=False) for _ in range(15)]
+            nodes.run()
+        if not nodes.held:
+            nodes.tick()
+        release(nodes, for_good=False)
+    assert JobState.DONE is nodes.job(job).state
+    release(nodes)
+    assert {WriteResult} == {type(write.result) for write in writes}
+
+
+def test_slots_are_served_while_the_catalog_has_no_leader() -> None:
+    """A node without a replica routes to the children although the catalog cannot record the split."""
+    nodes = loaded()
+    outside = nodes.add()
+    join(nodes, outside, nodes[1])
+    set_setting(nodes, "balance", "off")
+    job = nodes.begin_split()
+    hold(nodes, is_last_copy)
+    for number in (1, 2, 3):
+        nodes[number].engine.lifecycle.stop(nodes[number].replica(CATALOG), RuntimeError("stopped by the test"))
+    release(nodes)
+    assert b"old" == nodes.value(HIGH_KEY, outside)
+    assert UPPER == nodes.put(outside, HIGH_KEY).reply.shard
+    assert isinstance(outside.engine.metadata.shards[SHARD].change, Split)
+    assert nodes.job(job).is_open
+
+
+def test_children_continue_a_shard_time_that_is_behind_the_wall_clocks() -> None:
+    """Keys keep their TTL through a split although the wall clocks were set an hour ahead."""
+    nodes = loaded()
+    nodes.ask(nodes[2], replace(Put(LOW_KEY, b"brief"), ttl_ms=20_000))
+    for node in nodes:
+        node.clock.jump_wall_ms(3_600_000)
+    nodes.split()
+    lower = nodes.lead(LOWER)
+    nodes.make_leader(next(node for node in nodes if node is not lower), LOWER)
+    assert b"brief" == nodes.value(LOW_KEY)
+    nodes.tick(200)
+    assert None is nodes.value(LOW_KEY)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", [1, 2, 3])
+def test_power_cut_at_any_disk_operation_loses_nothing(victim: int) -> None:
+    """Whichever disk operation of a split a node loses its power at, the job ends well and all keys are there."""
+    crashes = 0
+    for step in range(victim, 2_000, 11):
+        nodes = loaded()
+        job, node = nodes.begin_split(), nodes[victim]
+        node.disk.crash_at = node.disk.operations + step
+        try:
+            nodes.end_of(job)
+        except (SimulatedCrash, ProcessEnded):
+            crashes += 1
+        else:
+            if node.server is not None:
+                break
+        node.crash()
+        node.start()
+        assert JobState.DONE is nodes.end_of(job).state, step
+        children = [nodes[1].engine.owner(slot) for slot in (MIDDLE - 1, MIDDLE)]
+        assert 22 == sum(nodes.machine(ShardId(child)).record_count for child in children), step
+    assert crashes > 5
