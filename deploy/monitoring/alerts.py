@@ -112,6 +112,14 @@ ALERTS = (
         minutes=6,
     ),
     Alert(
+        "UnderReplicated",
+        "Shards have fewer reachable replicas than the cluster's replica count.",
+        "replica-count.md#shards-have-too-few-replicas",
+        f"max by (job) ({names.SHARDS_UNDER_REPLICATED.name}) > 0",
+        # Healing begins after ten minutes by default.
+        minutes=15,
+    ),
+    Alert(
         "DiskFillsUp",
         "At the pace of the last hour, the disk is full within four hours.",
         "disk-full.md",

@@ -87,6 +87,15 @@ groups:
         annotations:
           summary: "The node cannot deliver its messages to another node."
           runbook_url: docs/operating/node-lost.md
+      - alert: RaftcacheUnderReplicated
+        expr: >-
+          max by (job) (raftcache_cluster_shards_under_replicated) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Shards have fewer reachable replicas than the cluster's replica count."
+          runbook_url: docs/operating/replica-count.md#shards-have-too-few-replicas
       - alert: RaftcacheDiskFillsUp
         expr: >-
           predict_linear(raftcache_node_disk_free_bytes[1h], 4 * 3600) < 0

@@ -76,6 +76,19 @@ class SplitSpec(Struct, frozen=True, tag="split"):
         return f"split shard {self.shard} at slot {self.at}"
 
 
+class ReplicaCountSpec(Struct, frozen=True, tag="replica-count"):
+    """The spec of a job that brings every shard, the catalog included, to the cluster's replica count.
+
+    A job that the cluster submits by itself only adds voters. An operator's job also removes them.
+    """
+
+    replicas: int
+
+    def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `bring every shard to 5 replicas`."""
+        return f"bring every shard to {self.replicas} replica{'s' if self.replicas > 1 else ''}"
+
+
 class DrainSpec(Struct, frozen=True, tag="drain"):
     """The spec of a job that drains nodes: they give up their leaderships and get no new replicas until they are
     undrained.
@@ -158,6 +171,7 @@ class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
 JobSpec = (
     ReplicaChangeSpec
     | SplitSpec
+    | ReplicaCountSpec
     | DrainSpec
     | UndrainSpec
     | LabelSpec
@@ -223,7 +237,7 @@ class Job:
     """When the job last made progress, or 0 if it has made none yet."""
     ended_ms: int = 0
     done: int = 0
-    """How many of the job's `total` parts are done. A part is a replica, a leadership, a node or a stage, depending on
+    """How many of the job's `total` parts are done. A part is a replica, a shard, a leadership, a node or a stage, depending on
     the kind of job.
     """
     total: int = 1

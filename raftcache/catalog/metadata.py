@@ -26,10 +26,10 @@ from msgspec import Struct, convert, json, structs
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.jobs import Job, JobState, with_ended_job
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
-from raftcache.catalog.placement import Locality, place_groups
+from raftcache.catalog.placement import Locality, place_groups, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
-from raftcache.catalog.settings import ClusterSettings, non_default_values, with_changed_setting
-from raftcache.catalog.shard_change import ReplicaChange, ShardChange
+from raftcache.catalog.settings import DEFAULTS, ClusterSettings, non_default_values, with_changed_setting
+from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
@@ -41,10 +41,6 @@ METADATA_KEY = b"metadata"
 VOTERS_MAX = 7
 """The maximum number of voters in one shard. More would add latency and no useful safety; etcd also advises at most
 7.
-"""
-CATALOG_VOTERS = 3
-"""The number of voters with which `raftcache init` creates the catalog and every other shard, if there are enough
-nodes.
 """
 
 
@@ -138,15 +134,12 @@ class ShardMetadata:
         """
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
-    def receiving_node(self) -> NodeId | None:
-        """Returns the node on which the shard's running membership change is adding a replica, or None if no replica is
-        being added.
-        """
+    def receiving_nodes(self) -> tuple[NodeId, ...]:
+        """Returns the nodes on which the shard's running membership change is adding replicas."""
         change = self.change
-        coming = (
-            self.replica(change.incoming) if isinstance(change, ReplicaChange) and change.action != "cancel" else None
-        )
-        return coming.node if coming is not None else None
+        if not isinstance(change, (ReplicaChange, ReplicaCountChange)):
+            return ()
+        return tuple(placed.node for placed in self.replicas if placed.replica in change.arriving)
 
 
 @dataclass(slots=True, frozen=True)
@@ -222,6 +215,16 @@ class ClusterMetadata:
     def is_active(self, node: NodeId) -> bool:
         """Returns whether the node is in the cluster and is neither drained nor leaving."""
         return node in self.nodes and self.nodes[node].state is NodeState.ACTIVE
+
+    def remaining_localities(self) -> dict[NodeId, Locality]:
+        """Returns the zone, rack and host labels of each node that is not being removed from the cluster."""
+        return {node: listed.locality for node, listed in self.nodes.items() if listed.state is not NodeState.LEAVING}
+
+    def voters_per_shard(self) -> int:
+        """Returns how many voters a shard should have now. That is the setting `replicas`, or fewer
+        while the cluster has too few hosts or zones for it. Nodes that are down or drained count.
+        """
+        return voters_possible(self.remaining_localities(), self.settings.replicas)
 
     def short_name(self, node: NodeId) -> str:
         """Returns the node's name, or its id as text if the node is not in the cluster."""
@@ -352,9 +355,10 @@ def initial_metadata(
     session_limits: dict[str, int] | None = None,
     *,
     feature_level: int = BASE,
+    replicas: int = DEFAULTS.replicas,
 ) -> ClusterMetadata:
     """Returns the metadata of a new cluster. It has the catalog (shard 0, which stores this metadata) and `shards` data
-    shards, each with up to three voters on different hosts.
+    shards, each with `replicas` voters on different hosts, or with as many as the nodes allow.
 
     Raises: `InvalidRequest` if the number of shards is out of range, or if `nodes` is empty or has a node twice.
     """
@@ -365,8 +369,8 @@ def initial_metadata(
     if len({node.node for node in nodes}) != len(nodes):
         raise InvalidRequest("init was given the same node twice: name each node's peer address once")
     ordered = sorted(nodes, key=lambda node: node.node)
-    voters = min(CATALOG_VOTERS, len(ordered))
     localities = {node.node: node.locality for node in ordered}
+    voters = voters_possible(localities, replicas)
     if any(any(locality) for locality in localities.values()):
         groups = place_groups(localities, groups=shards + 1, voters=voters)
     else:
@@ -388,6 +392,7 @@ def initial_metadata(
         next_replica=next_replica,
         next_shard=shards + 1,
         session_limits=session_limits or {},
+        settings=ClusterSettings(replicas=replicas),
         feature_level=feature_level,
     )
 

@@ -6,9 +6,11 @@ Rules of this file:
 - two replicas of a shard never share a host. A node without a `host` label counts as a host of its own;
 - replicas share as few zones as possible, then as few racks. A node without such a label may be in any zone or rack, so
   it counts as sharing them with every other node. Labelling a single node therefore does not make it a better choice;
+- if there are three or more zones, no shard grows so that one zone has a majority of its voters, and likewise for racks;
 - among equally good nodes, the one with the fewest replicas is chosen.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -53,6 +55,12 @@ def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOver
     return DomainOverlap(host, zone, rack)
 
 
+def total_overlap(localities: Sequence[Locality]) -> DomainOverlap:
+    """Counts the pairs among a shard's replicas at `localities` that share a host, a zone and a rack."""
+    pairs = [domain_overlap(locality, localities[:place]) for place, locality in enumerate(localities)]
+    return DomainOverlap(*map(sum, zip(*pairs, strict=True)))
+
+
 def missing_label(localities: Mapping[NodeId, Locality]) -> tuple[str, tuple[NodeId, ...]]:
     """Returns `(label, nodes that lack it)` for a label that only some nodes have, checking `zone` before `rack`.
     Returns `("", ())` if there is no such label.
@@ -84,6 +92,57 @@ def choose_node(
         if not crowded.host and (best is None or crowded < best[0]):
             best = crowded, node
     return best[1] if best is not None else None
+
+
+def choose_more_nodes(
+    localities: Mapping[NodeId, Locality],
+    candidates: Mapping[NodeId, int],
+    *,
+    beside: Sequence[NodeId],
+    voters: int,
+    cluster: Iterable[Locality],
+) -> list[NodeId]:
+    """Returns the nodes on which a shard with replicas on the nodes `beside` should get more, so that it has `voters`
+    in all. Returns an empty list if the candidates do not suffice.
+
+    `localities` and `candidates` are as for `choose_node`. `cluster` has the labels of the nodes that stay in the
+    cluster. If those are in three or more zones, no zone gets a majority of the voters, and likewise no rack.
+    """
+    kinds = Counter(kind for kind, _ in {domain for locality in cluster for domain in _domains(locality)})
+    members = list(beside)
+    while len(members) < voters:
+        used = Counter(domain for node in members for domain in _domains(localities[node]))
+        full = {domain for domain, count in used.items() if kinds[domain[0]] >= 3 and count >= voters // 2}
+        allowed = {node: rank for node, rank in candidates.items() if full.isdisjoint(_domains(localities[node]))}
+        node = choose_node(localities, allowed, beside=members)
+        if node is None:
+            return []
+        members.append(node)
+    return members[len(beside) :]
+
+
+def _domains(locality: Locality) -> list[tuple[str, tuple[str, ...]]]:
+    """Returns `(kind, labels)` for the zone and for the rack of a node, as far as it has these labels."""
+    zone: list[tuple[str, tuple[str, ...]]] = [("zone", (locality.zone,))] if locality.zone else []
+    return [*zone, ("rack", (locality.zone, locality.rack))] if locality.rack else zone
+
+
+def count_hosts(localities: Mapping[NodeId, Locality]) -> int:
+    """Returns the number of hosts on which the nodes run. A node without a `host` label counts as a host of its own."""
+    return len({locality.host or node for node, locality in localities.items()})
+
+
+def voters_possible(localities: Mapping[NodeId, Locality], wanted: int) -> int:
+    """Returns how many voters a shard can have on these nodes, if it should have the odd number `wanted`.
+
+    It is `wanted`, or else the largest odd number for which there are enough hosts, and with which no single zone or
+    rack would hold a majority. With fewer than three hosts, it is one voter on each.
+    """
+    candidates = dict.fromkeys(localities, 0)
+    for voters in range(wanted, 3, -2):
+        if choose_more_nodes(localities, candidates, beside=(), voters=voters, cluster=localities.values()):
+            return voters
+    return min(wanted, 3, count_hosts(localities))
 
 
 def place_groups(localities: Mapping[NodeId, Locality], *, groups: int, voters: int) -> list[list[NodeId]]:

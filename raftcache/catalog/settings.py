@@ -15,12 +15,18 @@ from raftcache.errors import InvalidRequest
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
 YEAR_MS: Final = 365 * DAY_MS
+REPLICA_COUNTS: Final = (1, 3, 5, 7)
+"""The allowed values of the setting `replicas`. An even number of voters survives no more failures than one fewer."""
 
 
 @dataclass(slots=True, frozen=True)
 class ClusterSettings:
     """The settings that apply to the whole cluster and can be changed while it runs."""
 
+    replicas: int = 3
+    """The replica count: how many voters each shard, the catalog included, should have. If the nodes do not allow that
+    many, `ClusterMetadata.voters_per_shard` says how many they do.
+    """
     read_leases: bool = False
     """Whether a leader serves linearizable reads under its leader lease, without a round of heartbeats (thesis
     §6.4.1).
@@ -108,6 +114,7 @@ class _SettingFormat:
 
 
 SETTINGS: Final = {
+    "replicas": _SettingFormat("replicas", "", REPLICA_COUNTS[0], REPLICA_COUNTS[-1]),
     "read-leases": _SettingFormat("read_leases"),
     "heal": _SettingFormat("heal"),
     "heal.after": _SettingFormat("heal_after_ms", "ms", 1_000, YEAR_MS),
@@ -136,8 +143,16 @@ def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) ->
             f"there is no setting {name!r}; there are: {', '.join(SETTINGS)} (CHANGELOG.md lists those that were renamed)",
             metadata={"field": "name"},
         )
-    parsed = setting.parse(name, value)
+    parsed: Any = parse_replica_count(value) if name == "replicas" else setting.parse(name, value)
     return replace(settings, **{setting.field: parsed})
+
+
+def parse_replica_count(text: str) -> int:
+    """Returns the replica count that an operator wrote as `text`. Raises: `InvalidRequest` unless it is 1, 3, 5 or 7."""
+    if text in map(str, REPLICA_COUNTS):
+        return int(text)
+    why = f": {text} replicas survive no more failures than {int(text) - 1}" if text in ("2", "4", "6") else ""
+    raise InvalidRequest(f"replicas is 1, 3, 5 or 7, not {text!r}{why}", metadata={"field": "value"})
 
 
 def value_as_text(name: str, value: str) -> str:

@@ -36,6 +36,15 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
         """
         return self.incoming if self.action == "cancel" else self.outgoing
 
+    @property
+    def arriving(self) -> tuple[ReplicaId, ...]:
+        """The replica that is being added, as a tuple. It is empty if there is none, or if the change was cancelled."""
+        return (self.incoming,) if self.incoming and self.action != "cancel" else ()
+
+    def removes(self, replica: ReplicaId) -> bool:
+        """Returns whether this change, as it stands, takes `replica` out of the Raft group."""
+        return replica == self.leaving
+
     def describe(self) -> str:
         """Returns a description of the change for operators."""
         if self.action == "cancel":
@@ -46,6 +55,38 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
         if self.outgoing:
             parts.append(f"removing replica {self.outgoing}")
         return ", ".join(parts)
+
+
+class ReplicaCountChange(Struct, frozen=True, tag="replica-count"):
+    """A shard's membership change in progress that takes it to another number of voters in one step. It either adds
+    replicas or removes some.
+    """
+
+    incoming: tuple[ReplicaId, ...] = ()
+    """The replicas that are to become voters."""
+    outgoing: tuple[ReplicaId, ...] = ()
+    """The replicas that are to leave the Raft group."""
+    cancelled: bool = False
+    """Whether the leader is asked to keep the present voters, and to remove the learners that this change added."""
+    id: int = 0
+    """The id of the job that this change belongs to."""
+
+    @property
+    def arriving(self) -> tuple[ReplicaId, ...]:
+        """The replicas that are being added. There are none if the change was cancelled."""
+        return () if self.cancelled else self.incoming
+
+    def removes(self, replica: ReplicaId) -> bool:
+        """Returns whether this change, as it stands, takes `replica` out of the Raft group."""
+        return replica in (self.incoming if self.cancelled else self.outgoing)
+
+    def describe(self) -> str:
+        """Returns a description of the change for operators."""
+        replicas = self.incoming or self.outgoing
+        named = f"replica{'s' if len(replicas) > 1 else ''} {', '.join(map(str, replicas))}"
+        if self.cancelled:
+            return f"cancel: no longer {'adding' if self.incoming else 'removing'} {named}"
+        return f"{'adding' if self.incoming else 'removing'} {named}"
 
 
 class Split(Struct, frozen=True, tag="split"):
@@ -105,5 +146,5 @@ class ClosedShard(Struct, frozen=True, tag="closed"):
         return f"was split into shards {self.first_child} and {self.first_child + 1}, and will be removed"
 
 
-ShardChange = ReplicaChange | Split | NewShard | ClosedShard
+ShardChange = ReplicaChange | ReplicaCountChange | Split | NewShard | ClosedShard
 """The change that a shard has in progress. The tag of its class is stored with it."""

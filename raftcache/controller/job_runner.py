@@ -172,6 +172,7 @@ class JobRunner:
             blocked=receivers.blocked,
             blocked_for_long=self._blocked_for_long(metadata, receivers.blocked, now_ns),
             retention_over=self._retention_over(metadata, now_ns),
+            failing_voters=receivers.failing_voters,
         )
 
     def _retention_over(self, metadata: ClusterMetadata, now_ns: int) -> set[ShardId]:
@@ -200,9 +201,9 @@ class JobRunner:
         """
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():
-            receiver = metadata.shards[shard].receiving_node() if shard in metadata.shards else None
-            if receiver is not None and receiver in nodes:
-                self._blocked_since_ns[shard, receiver] = before.get((shard, receiver), now_ns)
+            for receiver in metadata.shards[shard].receiving_nodes() if shard in metadata.shards else ():
+                if receiver in nodes:
+                    self._blocked_since_ns[shard, receiver] = before.get((shard, receiver), now_ns)
         return {change for change, since_ns in self._blocked_since_ns.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}
 
     def _count_leaderships(self, job_id: int, node: NodeId, now_ns: int) -> None:

@@ -46,6 +46,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         locks=_count_keys_on_leaders(engine, LOCKS),
         lock_waits=len(engine.router.lock_waits),
         shards_without_quorum=len(engine.registry.shards_without_quorum()),
+        shards_under_replicated=len(engine.registry.under_replicated_shards()),
         jobs_open=len(engine.metadata.open_jobs()),
         jobs_stalled=len(engine.controller.stalled_jobs()),
         reads_served={"leader": reads.by_leader, "follower": reads.by_follower, "stale": reads.stale},

@@ -227,6 +227,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_LEADERS, lambda node: sum(sample.role == "leader" for sample in node.shards)),
     (names.NODE_LEADERLESS, lambda node: sum(not sample.has_leader for sample in node.shards)),
     (names.SHARDS_WITHOUT_QUORUM, lambda node: node.shards_without_quorum),
+    (names.SHARDS_UNDER_REPLICATED, lambda node: node.shards_under_replicated),
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),
     (names.NODE_LOG_INCOMPLETE, lambda node: sum(sample.log_incomplete for sample in node.shards)),
     (names.NODE_VERIFYING, lambda node: sum(sample.verifying for sample in node.shards)),

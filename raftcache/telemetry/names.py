@@ -345,6 +345,10 @@ SHARDS_WITHOUT_QUORUM = _gauge(
     "raftcache_cluster_shards_without_quorum",
     "Shards of the whole cluster for which this node cannot reach a majority of the voters.",
 )
+SHARDS_UNDER_REPLICATED = _gauge(
+    "raftcache_cluster_shards_under_replicated",
+    "Shards of the whole cluster of which this node can reach fewer voters than the setting `replicas` asks for.",
+)
 NODE_STOPPED = _gauge(
     "raftcache_node_replicas_stopped", "Replicas on this node that stopped serving because of an error."
 )

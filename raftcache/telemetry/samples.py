@@ -89,6 +89,7 @@ class NodeSample:
     lock_waits: int = 0
     blocked_clients: int = 0
     shards_without_quorum: int = 0
+    shards_under_replicated: int = 0
     jobs_open: int = 0
     jobs_stalled: int = 0
     reads_served: Mapping[str, int] = field(default_factory=dict)

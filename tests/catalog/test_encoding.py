@@ -17,6 +17,7 @@ from raftcache.catalog.jobs import (
     LabelSpec,
     ReplaceSpec,
     ReplicaChangeSpec,
+    ReplicaCountSpec,
     RollingRestartSpec,
     SplitSpec,
     UndrainSpec,
@@ -31,6 +32,7 @@ ONE, LAST = NodeId(1), NodeId(2**64 - 1)
 SPECS: list[JobSpec] = [
     ReplicaChangeSpec(ShardId(1), "move", ONE, LAST),
     SplitSpec(ShardId(2), Slot(9000)),
+    ReplicaCountSpec(5),
     DrainSpec((ONE,)),
     UndrainSpec((ONE,)),
     LabelSpec((ONE, LAST), {"zone": "a", "rack": ""}),

@@ -419,4 +419,4 @@ def test_a_changed_setting_is_confirmed_with_its_unit() -> None:
     """The confirmation of a changed setting shows the value with its unit."""
     nodes = cluster()
     changed = nodes[ASKED].administration.change_setting("heal.after", "20")
-    assert "heal.after is 20s in the whole cluster" == administer(nodes, changed)
+    assert "heal.after is 20s in the whole cluster" == administer(nodes, changed).description

@@ -34,6 +34,7 @@ PAGES = (
     pytest.param("docs/operating/corruption.md", marks=pytest.mark.long),
     pytest.param("docs/operating/install.md", marks=pytest.mark.slow),
     pytest.param("docs/operating/grow-and-shrink.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/replica-count.md", marks=pytest.mark.long),
     pytest.param("docs/operating/stuck-change.md", marks=pytest.mark.long),
     pytest.param("docs/operating/upgrade.md", marks=pytest.mark.long),
     pytest.param("docs/operating/node-lost.md", marks=pytest.mark.long),

@@ -788,6 +788,7 @@ class InitRequest(_message.Message):
     FOR_RESTORE_FIELD_NUMBER: _builtins.int
     ADMIN_FIELD_NUMBER: _builtins.int
     ADMIN_PASSWORD_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
     shards: _builtins.int
     """The number of shards. 0 chooses one from the numbers of nodes and CPU cores."""
     for_restore: _builtins.bool
@@ -796,6 +797,8 @@ class InitRequest(_message.Message):
     """The name of the first administrator. With it, the cluster has access control on from its first moment."""
     admin_password: _builtins.bytes
     """That administrator's password."""
+    replicas: _builtins.int
+    """The number of replicas of each shard: 1, 3, 5 or 7. 0 means 3."""
     @_builtins.property
     def peer_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The peer addresses of all nodes, each once."""
@@ -808,10 +811,11 @@ class InitRequest(_message.Message):
         for_restore: _builtins.bool = ...,
         admin: _builtins.str = ...,
         admin_password: _builtins.bytes = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "admin_password", b"admin_password", "for_restore", b"for_restore", "peer_addresses", b"peer_addresses", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "admin_password", b"admin_password", "for_restore", b"for_restore", "peer_addresses", b"peer_addresses", "replicas", b"replicas", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1195,7 +1199,7 @@ class Job(_message.Message):
     id: _builtins.int
     """The job's number, which is never reused."""
     kind: _builtins.str
-    """`replicas`, `drain`, `undrain`, `label`, `decommission`, `replace`, `restore` or `rolling-restart`."""
+    """`replicas`, `replica-count`, `drain`, `undrain`, `label`, `decommission`, `replace`, `restore` or `rolling-restart`."""
     what: _builtins.str
     """A description of what the job does."""
     state: _builtins.str
@@ -1211,7 +1215,7 @@ class Job(_message.Message):
     ended_ms: _builtins.int
     """When it ended, in milliseconds since 1970; 0 = it is open."""
     done: _builtins.int
-    """How many of its parts are done: replicas, leaderships or stages."""
+    """How many of its parts are done: replicas, shards, leaderships or stages."""
     total: _builtins.int
     """How many parts it has."""
     note: _builtins.str
@@ -1590,16 +1594,20 @@ class ChangeSettingResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DESCRIPTION_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
     description: _builtins.str
     """A description for the operator."""
+    job: _builtins.int
+    """The job that brings the shards to a new value of `replicas`; 0 if there is none."""
     def __init__(
         self,
         *,
         description: _builtins.str = ...,
+        job: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "job", b"job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ membership change per affected shard, and each shard's leader carries its change
 - `membership`: adds, removes and moves replicas, by learners and joint consensus.
 - `split`: records the stages of a shard split.
 - `split_placement`: chooses the nodes of the two shards that a split creates.
+- `replica_count`: takes a shard to the cluster's number of voters, by adding or removing several at once.
 
 Design:
 

@@ -58,7 +58,7 @@ class DiskBudget:
         self._reserved_bytes: dict[str, int] = {}
         """The disk space that is reserved for new replicas on each host."""
         for shard in metadata.shards.values():
-            if (receiver := shard.receiving_node()) is not None:
+            for receiver in shard.receiving_nodes():
                 self.reserve(shard.shard, receiver)
 
     def fits(self, shard: ShardId, node: NodeId) -> bool:

@@ -8,20 +8,37 @@ Rules of this file:
 - one replica may always move off a dead node, unless the limit is 0. The other moves may be stuck for a reason that is
   not visible here;
 - jobs for single replicas go first, because healing consists of them. Then come jobs for nodes that are down, then the
-  others, oldest first;
+  others, oldest first. A change of the replica count comes last;
 - a change begins only if its shard has a live majority and its receiving node is live. Voters on a leaving node are
   moved, never just removed, so no shard has fewer live voters afterwards;
 - a receiving node must be reachable from the shard's leader, which sends it the snapshot, and not only from the
   catalog's leader.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 from raftcache.catalog.changes.disk_space import DiskBudget, SpaceUsage
-from raftcache.catalog.changes.job_submit import begin_replica_change, cancel_job, receiver_refusal, still_drained
+from raftcache.catalog.changes.job_submit import (
+    begin_replica_change,
+    busy_shards,
+    cancel_job,
+    receiver_refusal,
+    replica_count_job,
+    still_drained,
+    submit_job,
+)
 from raftcache.catalog.changes.membership import with_change_cancelled
+from raftcache.catalog.changes.replica_count import (
+    choose_staying,
+    planned_replicas,
+    shards_to_resize,
+    with_voters_added,
+    with_voters_removed,
+)
 from raftcache.catalog.changes.split import (
     PERCENT,
     check_split,
@@ -39,6 +56,7 @@ from raftcache.catalog.jobs import (
     JobState,
     ReplaceSpec,
     ReplicaChangeSpec,
+    ReplicaCountSpec,
     SplitSpec,
     format_nodes,
 )
@@ -50,13 +68,19 @@ from raftcache.catalog.metadata import (
     format_shards,
     without_node,
 )
-from raftcache.catalog.placement import choose_node
-from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, Split
+from raftcache.catalog.placement import choose_more_nodes, choose_node
+from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
 WAITS_FOR_MOVE_SLOT: Final = "its turn (jobs.moves-max)"
 """The note of a job that waits because the maximum number of replica moves is running."""
+FAILED_CHOICES_MAX: Final = 64
+"""The number of shards for which one step of a replica count job may search for nodes in vain. It bounds the step's CPU
+time. The job cannot end before those shards have changed anyway.
+"""
+TOO_FEW_REPLICAS: Final = JobOrigin("cluster", "shards have too few replicas")
+"""The origin of the job that the cluster submits when it can add replicas that the replica count asks for."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -94,6 +118,13 @@ class NodeConditions:
 
     retention_over: set[ShardId] = field(default_factory=set)
     """The shards that a split has closed, and that have been kept for long enough."""
+    failing_voters: dict[ShardId, set[NodeId]] = field(default_factory=dict)
+    """For each shard, the nodes whose voters its leader last reported as silent or without a usable state."""
+
+    def voters_down(self, shard: ShardMetadata) -> set[NodeId]:
+        """Returns the nodes of the shard's voters that are down, or that the shard's leader cannot rely on."""
+        failing = self.failing_voters.get(shard.shard, set())
+        return {voter.node for voter in shard.voters() if voter.node not in self.live or voter.node in failing}
 
     def give_up_reason(self, shard: ShardId, receiver: NodeMetadata) -> str:
         """Returns the reason to give up copying a replica of `shard` to `receiver`, or "" if the copy should go on."""
@@ -115,9 +146,12 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
         if isinstance(shard.change, ReplicaChange) and shard.change.action != "cancel":
             metadata = _with_job_for_change(metadata, shard, shard.change, conditions.now_ms)
             metadata = _cancel_if_hopeless(metadata, shard, shard.change, conditions)
+        elif isinstance(shard.change, ReplicaCountChange) and _is_hopeless(metadata, shard, shard.change, conditions):
+            metadata = with_change_cancelled(metadata, shard)
     steps = JobStepper(metadata, conditions)
     for job in sorted(metadata.open_jobs(), key=lambda job: _priority(job, conditions)):
         steps.advance(job)
+    steps.maybe_add_missing_voters()
     return steps.metadata
 
 
@@ -126,7 +160,10 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 
     Jobs for a single replica get 0, the removal of nodes that are down 1, and the removal of live nodes 2. Nodes that
     are down are urgent, because the balancer leaves the rebuilding of their replicas to the job that removes them.
+    A change of the replica count gets 3.
     """
+    if isinstance(job.spec, ReplicaCountSpec):
+        return 3
     if isinstance(job.spec, (DecommissionSpec, ReplaceSpec)):
         return 2 if conditions.live.issuperset(job.spec.nodes) else 1
     return 0
@@ -174,6 +211,34 @@ def _cancel_if_hopeless(
     return cancel_job(metadata, job.id, conditions.now_ms, why)
 
 
+def _is_hopeless(
+    metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaCountChange, conditions: NodeConditions
+) -> bool:
+    """Returns whether a change of the shard's number of voters should be cancelled, so that its job can choose other
+    nodes and the shard can be healed meanwhile.
+
+    That is so if a node that should get a replica is leaving or has long been unusable, or if a voter that should stay
+    is down while a live one would be removed.
+    """
+    if change.outgoing:
+        staying = tuple(voter.node for voter in shard.voters() if voter.replica not in change.outgoing)
+        return bool(_awaited_voters(shard, staying, conditions))
+    receivers = [metadata.nodes[node] for node in shard.receiving_nodes()]
+    return any(node.state is NodeState.LEAVING or conditions.give_up_reason(shard.shard, node) for node in receivers)
+
+
+def _awaited_voters(
+    shard: ShardMetadata, staying: tuple[NodeId, ...], conditions: NodeConditions
+) -> tuple[NodeId, ...]:
+    """Returns the nodes that must respond again before the shard may shrink to its voters on the nodes `staying`. They
+    are those of `staying` that are down, unless all voters that are to be removed are down too.
+    """
+    down = conditions.voters_down(shard)
+    if all(voter.node in down for voter in shard.voters() if voter.node not in staying):
+        return ()
+    return tuple(node for node in staying if node in down)
+
+
 def has_majority(shard: ShardMetadata, live: set[NodeId], *, without: NodeId | None = None) -> bool:
     """Returns whether a majority of the shard's voters is on `live` nodes, as if the voter on the node `without` were
     removed.
@@ -212,10 +277,11 @@ class JobStepper:
         for shard in metadata.shards.values():
             for placed in shard.replicas:
                 self._shards_by_node[placed.node].append(shard.shard)
-            change, receiver = shard.change, shard.receiving_node()
-            if isinstance(change, ReplicaChange) and receiver is not None and not self._obstacle(shard, receiver):
-                outgoing = shard.replica(change.outgoing)
-                self._count_move(receiver if outgoing is None else outgoing.node)
+            change = shard.change
+            for receiver in shard.receiving_nodes():
+                if not self._obstacle(shard, receiver):
+                    outgoing = shard.replica(change.outgoing) if isinstance(change, ReplicaChange) else None
+                    self._count_move(receiver if outgoing is None else outgoing.node)
 
     def advance(self, job: Job) -> None:
         """Takes the next step of a job, such as beginning one of its replica moves, and stores the updated job in
@@ -237,6 +303,8 @@ class JobStepper:
                 )
             case SplitSpec():
                 return self._begin_split(job, spec) if job.state is JobState.QUEUED else self._follow_split(job, spec)
+            case ReplicaCountSpec():
+                return self._resize_shards(job)
             case DrainSpec():
                 return self._drain(job, spec)
             case DecommissionSpec():
@@ -280,6 +348,11 @@ class JobStepper:
         if receiver is not None and receiver in self._conditions.stuck:
             return f"the disk of node {self.metadata.short_name(receiver)} to respond"
         return "" if receiver is None else self._conditions.blocked.get(shard.shard, {}).get(receiver, "")
+
+    def _change_obstacle(self, shard: ShardMetadata) -> str:
+        """Returns what the shard's membership change in progress has to wait for, as text for operators, or ""."""
+        obstacles = [self._obstacle(shard, receiver) for receiver in (None, *shard.receiving_nodes())]
+        return next(filter(None, obstacles), "")
 
     # --- One replica ----------------------------------------------------------------------------------------------------
 
@@ -411,6 +484,88 @@ class JobStepper:
             job, note=f"the attempt to end, because node {self.metadata.short_name(gone[0])} is down, full or stuck"
         )
 
+    # --- The replica count ----------------------------------------------------------------------------------------------
+
+    def maybe_add_missing_voters(self) -> None:
+        """Submits and begins a job that adds voters, if shards have fewer than the replica count and one of them can
+        grow now, as after nodes have joined. Like healing, it does nothing while the setting `heal` is off.
+        """
+        before, spec = self.metadata, ReplicaCountSpec(self.metadata.settings.replicas)
+        if not before.settings.heal or replica_count_job(before) is not None:
+            return
+        with suppress(PreconditionFailed):  # The queue may be full.
+            self.metadata = submit_job(before, spec, TOO_FEW_REPLICAS, self._conditions.now_ms)
+        if (job := replica_count_job(self.metadata)) is not None:
+            self.advance(job)
+            # A job that could only wait would hold up balancing.
+            if not self.metadata.shards_of_job(job):
+                self.metadata = before
+
+    def _resize_shards(self, job: Job) -> Job:
+        """Advances a job that brings all shards to the replica count, and returns the updated job. It is done once
+        every shard has as many voters as the cluster's hosts and zones allow.
+        """
+        now_ms, count = self._conditions.now_ms, self.metadata.settings.replicas
+        if job.state is JobState.CANCELLING:
+            return job if self.metadata.shards_of_job(job) else job.with_end(JobState.CANCELLED, now_ms, job.note)
+        pending = shards_to_resize(self.metadata, shrink=job.origin.by == OPERATOR.by)
+        if not pending:
+            short = self.metadata.voters_per_shard() < count
+            return job.with_end(JobState.DONE, now_ms, f"too few hosts or zones for {count} replicas" if short else "")
+        running = self.metadata.shards_of_job(job)
+        changing = [shard.shard for shard in running if not self._change_obstacle(shard)]
+        obstacle = next(filter(None, map(self._change_obstacle, running)), "")
+        # A shard that shrinks copies nothing, but it may change its leader, so it takes a move slot too.
+        self._moves_left -= sum(not self.metadata.shards[number].receiving_nodes() for number in changing)
+        busy, failed = busy_shards(self.metadata), 0
+        held = Counter(placed.node for shard in self.metadata.shards.values() for placed in planned_replicas(shard))
+        for number, voters in pending.items():
+            shard = self.metadata.shards[number]
+            slots = max(1, min(voters - len(shard.replicas), self.metadata.settings.jobs_moves_max))
+            if number in busy:
+                obstacle = obstacle or f"another change of shard {number} to finish"
+            elif self._moves_left < slots or failed == FAILED_CHOICES_MAX:
+                obstacle = obstacle or WAITS_FOR_MOVE_SLOT
+                break
+            elif waits_for := self._obstacle(shard, None) or self._resize(job, shard, voters, held):
+                obstacle, failed = obstacle or waits_for, failed + 1
+            else:
+                self._moves_left -= slots
+                changing.append(number)
+        waits_for = f"the members of {format_shards(changing)} to change" if changing else obstacle
+        return job.with_progress(now_ms, left=len(pending), waits_for=waits_for)
+
+    def _resize(self, job: Job, shard: ShardMetadata, voters: int, held: Counter[NodeId]) -> str:
+        """Begins the membership change that takes the shard to `voters` voters, and updates `held`, the planned number
+        of replicas on each node. Returns "" if it has begun, and otherwise what it waits for, as text for operators.
+        """
+        conditions, holders = self._conditions, [placed.node for placed in shard.replicas]
+        if voters < len(holders):
+            down, count = conditions.voters_down(shard), min(voters, len(shard.voters()))
+            staying = choose_staying(self.metadata, shard, count, down=down, gone=conditions.gone, held=held)
+            if awaited := _awaited_voters(shard, staying, conditions):
+                return f"the replica of shard {shard.shard} on {format_nodes(awaited, self.metadata.short_name)} to respond"
+            self.metadata = with_voters_removed(self.metadata, shard, staying, job.id)
+            held.subtract(node for node in holders if node not in staying)
+            return ""
+        blocked = conditions.blocked.get(shard.shard, {})
+        able = {
+            node: held[node]
+            for node in self._eligible_nodes
+            if node not in blocked and self._budget.fits(shard.shard, node)
+        }
+        preferred = {node: count for node, count in able.items() if node not in conditions.last_resorts}
+        cluster = self.metadata.remaining_localities().values()
+        choose = partial(choose_more_nodes, self._localities, beside=holders, voters=voters, cluster=cluster)
+        receivers = choose(preferred) or choose(able)
+        if not receivers:
+            return f"enough live, active nodes with free space, in hosts and zones that suit shard {shard.shard}"
+        self.metadata = with_voters_added(self.metadata, shard, receivers, job.id)
+        held.update(receivers)
+        for node in receivers:
+            self._add_replica(shard.shard, node)
+        return ""
+
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
     def _drain(self, job: Job, spec: DrainSpec) -> Job:
@@ -471,7 +626,7 @@ class JobStepper:
         if shard.change is not None:
             if shard.change.id != job.id:
                 return f"job {shard.change.id} to finish with shard {shard.shard}"
-            return self._obstacle(shard, shard.receiving_node())
+            return self._change_obstacle(shard)
         # Move a dead replica first: that gives the shard one more live voter.
         source = min([r for r in shard.replicas if r.node in nodes], key=lambda r: r.node in self._conditions.live)
         if not self._has_move_slot(source.node):

@@ -11,8 +11,10 @@ from dataclasses import replace
 from typing import Final
 
 from raftcache.catalog.changes.membership import with_change_cancelled, with_replica_change
+from raftcache.catalog.changes.replica_count import planned_replicas, shards_to_resize
 from raftcache.catalog.changes.split import PERCENT, check_split, with_split_cancelled
 from raftcache.catalog.jobs import (
+    OPERATOR,
     DecommissionSpec,
     DrainSpec,
     Job,
@@ -22,12 +24,13 @@ from raftcache.catalog.jobs import (
     LabelSpec,
     ReplaceSpec,
     ReplicaChangeSpec,
+    ReplicaCountSpec,
     SplitSpec,
     UndrainSpec,
 )
-from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata, format_shards
+from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata, format_shards, with_setting
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.catalog.shard_change import ReplicaChange, Split
+from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
@@ -75,6 +78,11 @@ def find_job(metadata: ClusterMetadata, spec: JobSpec, key: str = "") -> Job | N
     keyed = [job for job in metadata.jobs.values() if key and job.origin.key == key]
     found = keyed or [job for job in metadata.open_jobs() if job.spec == spec and job.state is not JobState.CANCELLING]
     return found[0] if found else None
+
+
+def replica_count_job(metadata: ClusterMetadata) -> Job | None:
+    """Returns the job that is bringing the shards to the cluster's replica count, or None. There is at most one."""
+    return find_job(metadata, ReplicaCountSpec(metadata.settings.replicas))
 
 
 def busy_shards(metadata: ClusterMetadata) -> set[ShardId]:
@@ -135,6 +143,8 @@ def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
             return _admit_replicas(metadata, job, spec)
         case SplitSpec():
             return _admit_split(metadata, job, spec)
+        case ReplicaCountSpec():
+            return _admit_replica_count(metadata, job, spec)
         case DrainSpec():
             return _admit_drain(metadata, job, spec)
         case UndrainSpec():
@@ -174,6 +184,20 @@ def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> Cluste
         if isinstance(other.spec, SplitSpec) and other.spec.shard == spec.shard:
             raise PreconditionFailed(f"shard {spec.shard} is being split already: {_describe_conflict(other)}")
     return metadata.with_job(replace(job, total=PERCENT))
+
+
+def _admit_replica_count(metadata: ClusterMetadata, job: Job, spec: ReplicaCountSpec) -> ClusterMetadata:
+    """Returns the metadata with the setting `replicas` changed, and with the job queued if a shard has to change. The
+    job for the previous count, if it is still open, is cancelled.
+
+    Raises: `InvalidRequest` if the count is not allowed.
+    """
+    previous = replica_count_job(metadata)
+    metadata = with_setting(metadata, "replicas", str(spec.replicas))
+    if previous is not None:
+        metadata = cancel_job(metadata, previous.id, job.submitted_ms, f"replicas was set to {spec.replicas}")
+    pending = shards_to_resize(metadata, shrink=job.origin.by == OPERATOR.by)
+    return metadata.with_job(replace(job, total=len(pending))) if pending else metadata
 
 
 def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> ClusterMetadata:
@@ -260,13 +284,16 @@ def _check_enough_hosts(metadata: ClusterMetadata) -> None:
     hosts = {node.host_key for node in metadata.nodes.values() if node.state is NodeState.ACTIVE}
     short_of_hosts = []
     for shard in metadata.shards.values():
-        holders = [metadata.nodes[voter.node] for voter in shard.voters()]
+        # A shard that is growing needs hosts for its new voters too.
+        growing = isinstance(shard.change, ReplicaCountChange) and shard.change.arriving
+        holders = [metadata.nodes[voter.node] for voter in (planned_replicas(shard) if growing else shard.voters())]
         staying = [node.host_key for node in holders if node.state is not NodeState.LEAVING]
         if len(hosts - set(staying)) < len(holders) - len(staying):
             short_of_hosts.append(shard.shard)
     if short_of_hosts:
         raise PreconditionFailed(
             f"too few hosts would be left for the replicas of {format_shards(short_of_hosts)}: add or undrain a node first"
+            + (", or lower the count with `raftcache cluster set replicas`" if metadata.settings.replicas > 3 else "")
         )
 
 
@@ -298,6 +325,11 @@ def cancel_job(
     if not job.is_open:
         raise PreconditionFailed(f"job {job.id} ({job.what}) has ended already: {job.state.value}")
     spec = job.spec
+    if spec == ReplicaCountSpec(metadata.settings.replicas):
+        raise PreconditionFailed(
+            f"job {job.id} ({job.what}) follows the setting: change that with `raftcache cluster set replicas`, "
+            "or pause the job with `raftcache cluster set jobs.moves-max 0`"
+        )
     # It is too late if the shard's leader may have proposed the removal, or if shards may have finished their restore.
     removing = isinstance(spec, ReplicaChangeSpec) and spec.receiver is None and job.state is JobState.RUNNING
     if removing or (isinstance(spec, RestoreSpec) and spec.stage > RestoreStage.LOADING):
@@ -318,7 +350,8 @@ def cancel_job(
         metadata = with_node_state(metadata, spec.nodes, NodeState.ACTIVE)
     changing = metadata.shards_of_job(job)
     for shard in changing:
-        if isinstance(shard.change, ReplicaChange) and shard.change.incoming:
+        change = shard.change
+        if isinstance(change, ReplicaCountChange) or (isinstance(change, ReplicaChange) and change.incoming):
             metadata = with_change_cancelled(metadata, shard)
         elif isinstance(shard.change, Split):
             metadata = with_split_cancelled(metadata, shard)

@@ -30,7 +30,7 @@ from raftcache.catalog.changes.steps import (
 )
 from raftcache.catalog.jobs import JobState, ReplicaChangeSpec
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, ReplicaMetadata, ShardMetadata, with_change
-from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
@@ -114,6 +114,9 @@ def with_change_cancelled(metadata: ClusterMetadata, shard: ShardMetadata) -> Cl
     The shard's leader then removes the new replica, unless that is a voter already.
     """
     change = shard.change
+    if isinstance(change, ReplicaCountChange):
+        cancelled = replace(shard, change=structs.replace(change, cancelled=True))
+        return metadata if change.cancelled else metadata.with_shard(cancelled)
     assert isinstance(change, ReplicaChange), f"shard {shard.shard} has no change of replicas to cancel: {change}"
     if change.action == "cancel":
         return metadata

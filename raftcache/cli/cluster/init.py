@@ -52,6 +52,7 @@ DEFAULT_SHARDS_NOTE = (
 @click.argument("addresses", metavar="[PEER_ADDRESS]...", nargs=-1)
 @click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: by nodes and cores]")
+@click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
 @click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
 @click.option("--admin", "admin_name", metavar="NAME", help="Add this first admin, and switch access control on.")
 @new_password_options(may_generate=False)
@@ -63,6 +64,7 @@ def init(
     addresses: tuple[str, ...],
     peers: str | None,
     shards: int | None,
+    replicas: str | None,
     for_restore: bool,
     admin_name: str | None,
     password_source: PasswordSource,
@@ -82,9 +84,11 @@ def init(
     raftcache init --peers n1:7401,n2:7401,n3:7401 --admin ada --token-file /var/lib/raftcache/admin.token
 
     The number of shards cannot be changed later. The default is two for each node or one for each core, at least 8; ask for more
-    if the cluster will grow much. Each shard gets three replicas, spread over zones and racks, and never two on one host.
+    if the cluster will grow much. A shard's replicas are spread over zones and racks, and never share a host. Three survive one failure,
+    and five survive two; `raftcache cluster set replicas` changes their number later.
     """
     from raftcache.admin.v1 import admin_pb2
+    from raftcache.catalog.settings import parse_replica_count
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     wanted = [part.strip() for part in (*addresses, *(peers or "").split(",")) if part.strip()]
@@ -99,6 +103,8 @@ def init(
         ctx, replace(target, endpoints=target.endpoints[:1]), INIT_SECONDS + INIT_SHARD_SECONDS * (shards or SHARDS_MAX)
     )
     request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
+    with translate_errors(writes=False):
+        request.replicas = 0 if replicas is None else parse_replica_count(replicas)
     as_admin = _with_first_admin(one, request, admin_name, password_source)
     with translate_errors(writes=True):
         try:
@@ -190,6 +196,8 @@ def _report_existing(cluster: "admin_pb2.GetClusterResponse", request: "admin_pb
     found = sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
     if request.shards not in (0, found):
         note(f"the cluster has {plural(found, 'shard')}, not {request.shards}; that cannot be changed")
+    if request.replicas not in (0, count := int(cluster.settings.get("replicas", "3"))):
+        note(f"the replica count is {count}; `raftcache cluster set replicas {request.replicas}` changes it")
     if request.for_restore and not any(job.kind == "restore" for job in cluster.jobs):
         note("the cluster is open to clients; it takes a restore only while it holds no keys")
     if output == JSON:
@@ -251,7 +259,7 @@ def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None
 
 def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
     """Prints a warning if several nodes run on fewer than three hosts, because the cluster then tolerates no
-    failure.
+    failure. Otherwise it prints one if there are too few hosts or zones for a replica count that the operator chose.
     """
     hosts = len({node.host or node.node for node in cluster.nodes})
     if hosts < min(3, len(cluster.nodes)):
@@ -259,6 +267,10 @@ def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
             f"these nodes share {plural(hosts, 'host')}, and a shard has one replica on each host: it stops when one of its "
             "nodes does. Fault tolerance needs three hosts"
         )
+    elif "replicas" in cluster.settings:
+        for finding in cluster.findings:
+            if finding.code in ("too_few_hosts", "too_few_zones"):
+                note(f"{finding.text}; the shards grow when enough nodes have joined")
 
 
 def _existing_cluster(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterResponse | None":

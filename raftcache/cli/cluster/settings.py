@@ -4,6 +4,7 @@ import shlex
 
 import click
 
+from raftcache.cli.cluster.jobs import with_wait_timeout
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
@@ -21,10 +22,14 @@ def cluster() -> None:
 @cluster.command("set")
 @click.argument("name")
 @click.argument("value")
+@click.option("--wait", is_flag=True, help="For replicas: wait until the shards have changed.")
 @target_options
 @output_option
-def set_(name: str, value: str, target: Target, output: str) -> None:
+def set_(name: str, value: str, wait: bool, target: Target, output: str) -> None:
     """Change the setting NAME to VALUE. All nodes follow within seconds; none restarts.
+
+    replicas (1, 3, 5, 7; default 3): the number of replicas of every shard. Three survive one failure, and five survive
+    two. A job adds or removes replicas while clients go on; `raftcache status` shows its progress.
 
     read-leases (on, off; default off): leaders serve reads without confirming their leadership with the other nodes,
     so a single read takes a third of the time. The risk: a virtual machine that is paused together with its clock may
@@ -42,20 +47,27 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     jobs.bytes-per-second  0     limit of their snapshots; 0: none
 
     \b
+    raftcache cluster set replicas 5 --wait
     raftcache cluster set read-leases on
     raftcache cluster set heal.after 30m
     """
     from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster.job_view import wait_for_job
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     _refuse_node_setting(name, value)
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()
-        description = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value)).description
+        changed = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value))
+    if output != JSON:
+        click.echo(changed.description)
+    if wait and changed.job:
+        wait_for_job(with_wait_timeout(target), changed.job)
+        if output != JSON:
+            click.echo("done")
     if output == JSON:
-        write_json("cluster-set", {"name": name, "value": value, "description": description})
-    else:
-        click.echo(description)
+        job = {"jobs": [str(changed.job)]} if changed.job else {}
+        write_json("cluster-set", {"name": name, "value": value, "description": changed.description, **job})
 
 
 def _refuse_node_setting(name: str, value: str) -> None:

@@ -243,7 +243,7 @@ def _first_node(cluster: DevCluster, seconds: float) -> Target:
     return Target((node.client,), f"the development cluster {cluster.tag!r}", seconds, credentials=credentials)
 
 
-def start(cluster: DevCluster, *, auth: bool) -> int:
+def start(cluster: DevCluster, *, auth: bool, replicas: int | None = None) -> int:
     """Starts all nodes, initializes the cluster if it is new, and waits until every shard has a leader. Returns the
     cluster's id. With `auth`, a new cluster gets access control, and an existing one must have it.
 
@@ -254,11 +254,11 @@ def start(cluster: DevCluster, *, auth: bool) -> int:
     count = len(cluster.nodes)
     note(f"starting {plural(count, 'node')}")
     wait_ready(cluster, cluster.nodes)
-    _init_cluster(cluster, auth=auth)
+    _init_cluster(cluster, auth=auth, replicas=replicas)
     return wait_leaders(cluster)
 
 
-def _init_cluster(cluster: DevCluster, *, auth: bool) -> None:
+def _init_cluster(cluster: DevCluster, *, auth: bool, replicas: int | None) -> None:
     """Sends `Init` to the first node, unless it already belongs to a cluster. With `auth` it creates the user `admin`,
     whose random password it writes to a private file. Raises: `CliError` if the cluster exists without access control.
     """
@@ -271,8 +271,11 @@ def _init_cluster(cluster: DevCluster, *, auth: bool) -> None:
             if auth and not existing.auth_enabled:
                 hint = "start it without --auth, add an administrator, and run `raftcache auth enable`"
                 raise CliError("the cluster exists, with access control off", code=ExitCode.PRECONDITION, hint=hint)
+            if replicas not in (None, count := int(existing.settings.get("replicas", "3"))):
+                note(f"the cluster keeps its replica count of {count}; `raftcache cluster set replicas` changes it")
             return
         request = admin_pb2.InitRequest(peer_addresses=[node.peer for node in cluster.nodes], shards=cluster.shards)
+        request.replicas = replicas or 0
         if auth:
             # An interrupted start has left a plan with the password that is in the file.
             if not cluster.password_file.exists():

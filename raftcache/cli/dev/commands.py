@@ -28,6 +28,7 @@ from raftcache.cli.toolkit.dev_state import ADMIN_USER, DEFAULT_TAG, DevCluster,
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, table, write_json
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
+from raftcache.errors import InvalidRequest
 
 POLL_SECONDS = 0.5
 """How often the foreground command checks whether its nodes are alive."""
@@ -49,8 +50,9 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 
 
 @click.group(invoke_without_command=True, subcommand_metavar="[COMMAND]")
-@click.option("--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes.  [default: 3]")
+@click.option("--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes.  [default: 3, or one per replica]")
 @click.option("--shards", type=click.IntRange(1, DEV_SHARDS_MAX), help="Number of shards.  [default: 8]")
+@click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
@@ -75,6 +77,7 @@ def dev(
     ctx: click.Context,
     nodes: int | None,
     shards: int | None,
+    replicas: str | None,
     data_dir: Path | None,
     base_port: int | None,
     random_ports: bool,
@@ -96,6 +99,7 @@ def dev(
     raftcache dev                              three nodes, eight shards, temporary data
     raftcache dev --data-dir ./mycluster       keeps the data; the same command starts from it again
     raftcache dev --detach --random-ports      for scripts and tests
+    raftcache dev --replicas 5                 five nodes, of which two may fail
     raftcache dev --redis                      then: redis-cli -p 7403, or redis-cli -c -p 7404
     raftcache dev --auth                       clients must sign in; the banner says how
     raftcache dev kill 2                       kill -9 of one node; the others go on
@@ -111,7 +115,16 @@ def dev(
     if random_ports and base_port is not None:
         raise click.UsageError("--random-ports and --base-port exclude each other")
     options = DevOptions(
-        nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis, auth
+        nodes,
+        shards,
+        data_dir,
+        base_port,
+        random_ports,
+        list(settings),
+        ctx.obj or DEFAULT_TAG,
+        redis,
+        auth,
+        _replica_count(replicas),
     )
     _start_cluster(options, detach=detach, ready_file=ready_file, output=output)
 
@@ -129,6 +142,19 @@ class DevOptions:
     tag: str
     redis: bool = False
     auth: bool = False
+    replicas: int | None = None
+
+
+def _replica_count(text: str | None) -> int | None:
+    """Returns the value of `--replicas` as a number, or None if it was not given. Raises: `UsageError`."""
+    if text is None:
+        return None
+    from raftcache.catalog.settings import parse_replica_count
+
+    try:
+        return parse_replica_count(text)
+    except InvalidRequest as refusal:
+        raise click.UsageError(f"--{refusal.message}") from None
 
 
 # --- Starting -----------------------------------------------------------------------------------------------------
@@ -152,7 +178,7 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
             cluster.supervisor = identity_of(os.getpid())
         dev_state.save(cluster)
         try:
-            identity = dev_cluster.start(cluster, auth=options.auth)
+            identity = dev_cluster.start(cluster, auth=options.auth, replicas=options.replicas)
             ending = _open_signal_pipe() if not detach else None
             _announce(cluster, identity, detach=detach, ready_file=ready_file, output=output)
         except BaseException:
@@ -223,7 +249,9 @@ def _new_cluster(options: DevOptions) -> DevCluster:
     if saved is not None:
         cluster = _reuse_cluster(saved, options)
     else:
-        count = options.nodes or 3
+        count = options.nodes or max(3, options.replicas or 3)
+        if count < (options.replicas or 1):
+            raise click.UsageError(f"--replicas {options.replicas} needs at least as many nodes, not --nodes {count}")
         ports = (
             dev_cluster.random_ports(count)
             if options.random_ports

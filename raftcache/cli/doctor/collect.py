@@ -86,8 +86,8 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
 
 
 def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
-    """Yields the results of `raftcache doctor` that follow from the cluster's status: problems, fault tolerance and
-    unfinished upgrades.
+    """Yields the results of `raftcache doctor` that follow from the cluster's status: problems, fault tolerance, missing
+    replicas and unfinished upgrades.
     """
     if cluster.problems:
         first, *more = cluster.problems
@@ -105,6 +105,9 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
         yield CheckResult(
             "cluster", OK, f"{len(cluster.nodes)} nodes; tolerates {plural(cluster.failure_tolerance, 'node failure')}"
         )
+    for finding in cluster.findings:
+        if finding.code in ("too_few_hosts", "too_few_zones", "under_replicated"):
+            yield CheckResult("replicas", WARNING, finding.text, finding.advice)
     advice = "finish the upgrade with `raftcache upgrade`"
     if told := describe_differences([(node.name, node.version) for node in cluster.nodes if node.alive]):
         yield CheckResult("versions", WARNING, f"the release is {told}", advice)

@@ -65,6 +65,8 @@ class ReceiverInfo:
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
+    failing_voters: dict[ShardId, set[NodeId]] = field(default_factory=dict)
+    """For each shard, the nodes whose voters its leader reported as silent or without a usable state."""
 
 
 @dataclass(slots=True)
@@ -160,7 +162,12 @@ class Balancer:
         operator_active = self._quiet_ms < metadata.settings.balance_after_ms
         view = build_cluster_view(metadata, stats, now_ms=self._env.clock.wall_ms(), operator_active=operator_active)
         blocked = {shard.shard: shard.blocked for shard in view.shards if shard.blocked}
-        self.receivers = ReceiverInfo(last_resorts(stats), blocked, reported_space(stats))
+        failing = {
+            shard.shard: set(shard.voters).difference(shard.live_voters)
+            for shard in view.shards
+            if 0 < len(shard.live_voters) < len(shard.voters)
+        }
+        self.receivers = ReceiverInfo(last_resorts(stats), blocked, reported_space(stats), failing)
         self._busy = any(shard.moving is not None for shard in view.shards)
         self._env.scheduler.call_soon(partial(self._plan_slice, _Plan(metadata, plan(view))))
 

@@ -83,7 +83,7 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
             blocked[number] = by_leader[measured.report.live_voters[0]]
     for shard in metadata.shards.values() if stopped else ():
         for placed in shard.replicas:
-            if placed.replica in stopped and placed.node == shard.receiving_node():
+            if placed.replica in stopped and placed.node in shard.receiving_nodes():
                 waits_for = f"the new replica on node {name(placed.node)} to run"
                 blocked[shard.shard] = blocked.get(shard.shard, {}) | {placed.node: waits_for}
     return blocked

@@ -20,6 +20,7 @@ from raftcache.catalog.jobs import OPERATOR
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, initial_metadata
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.restore import RESTORE_AWAITED
+from raftcache.catalog.settings import DEFAULTS, parse_replica_count
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
 from raftcache.node.admin.auth import password_hasher
@@ -73,13 +74,19 @@ class ClusterBootstrap:
         self._peers = peers
 
     async def init(
-        self, peer_addresses: list[str], shards: int, *, for_restore: bool = False, admin: FirstAdmin | None = None
+        self,
+        peer_addresses: list[str],
+        shards: int,
+        *,
+        replicas: int = 0,
+        for_restore: bool = False,
+        admin: FirstAdmin | None = None,
     ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
-        `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. With `for_restore` the
-        cluster refuses clients until a backup is restored into it. With `admin`, its initial metadata has that user and
-        access control on, so no node is ever a member without them.
+        `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. `replicas` is the
+        replica count; 0 means three. With `for_restore` the cluster refuses clients until a backup is restored into it.
+        With `admin`, its initial metadata has that user and access control on, so no node is ever a member without them.
 
         The call is safe to repeat on any of the nodes, because each stores the initial cluster metadata durably. A
         repeated call continues an interrupted one, or returns the id of the finished cluster.
@@ -88,8 +95,9 @@ class ClusterBootstrap:
         """
         if self._node.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
+        replicas = parse_replica_count(str(replicas or DEFAULTS.replicas))
         members = await self._first_members(peer_addresses)
-        plan = await self._plan_for(members, shards, admin, for_restore=for_restore)
+        plan = await self._plan_for(members, shards, admin, replicas=replicas, for_restore=for_restore)
         if self._node.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         self._node.initializing_cluster = plan.cluster
@@ -173,7 +181,13 @@ class ClusterBootstrap:
         return members
 
     async def _plan_for(
-        self, members: dict[NodeId, NodeIdentity], shards: int, admin: FirstAdmin | None, *, for_restore: bool
+        self,
+        members: dict[NodeId, NodeIdentity],
+        shards: int,
+        admin: FirstAdmin | None,
+        *,
+        replicas: int,
+        for_restore: bool,
     ) -> ClusterMetadata:
         """Returns the initial cluster metadata: that of an interrupted `init` of the same nodes, or else a new one,
         which is saved on this node.
@@ -196,8 +210,13 @@ class ClusterBootstrap:
                 )
         auth = await _initial_auth_table(admin, plan)
         if plan is not None and set(plan.nodes) == set(members):
-            if shards in (0, len(plan.shards) - 1) and plan.restoring == for_restore and plan.auth == auth:
+            same_size = shards in (0, len(plan.shards) - 1) and replicas == plan.settings.replicas
+            if same_size and plan.restoring == for_restore and plan.auth == auth:
                 return plan
+            if made and replicas != plan.settings.replicas:
+                raise PreconditionFailed(
+                    f"an init of these nodes with --replicas {plan.settings.replicas} has begun: repeat it with the same options"
+                )
             if made and plan.auth != auth:
                 raise PreconditionFailed(
                     "an init of these nodes has begun "
@@ -222,7 +241,9 @@ class ClusterBootstrap:
         level = min(member.feature_level for member in members.values())
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
         shards = shards or pick_shards(list(members.values()))
-        plan = initial_metadata(cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level)
+        plan = initial_metadata(
+            cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level, replicas=replicas
+        )
         plan = replace(plan, auth=auth)
         if for_restore:
             plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())

@@ -13,10 +13,11 @@ from functools import partial
 
 from raftcache.catalog.changes.disk_space import SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_steps import JobStepper, NodeConditions
-from raftcache.catalog.changes.job_submit import begin_replica_change, find_job, submit_job
+from raftcache.catalog.changes.job_submit import begin_replica_change, find_job, replica_count_job, submit_job
 from raftcache.catalog.changes.membership import FailureTolerance, tolerance_of
 from raftcache.catalog.changes.node_replacement import replace_host, replacements_by
-from raftcache.catalog.jobs import OPERATOR, JobOrigin, ReplicaChangeSpec
+from raftcache.catalog.changes.replica_count import shards_to_resize
+from raftcache.catalog.jobs import OPERATOR, JobOrigin, ReplicaChangeSpec, ReplicaCountSpec
 from raftcache.catalog.metadata import (
     ClusterMetadata,
     ShardMetadata,
@@ -25,7 +26,7 @@ from raftcache.catalog.metadata import (
     without_node,
 )
 from raftcache.catalog.node_identity import NodeIdentity
-from raftcache.catalog.settings import value_as_text
+from raftcache.catalog.settings import parse_replica_count, value_as_text
 from raftcache.catalog.shard_change import ReplicaChange, ShardChange
 from raftcache.errors import (
     InvalidRequest,
@@ -45,6 +46,7 @@ from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.bootstrap import ClusterBootstrap, FirstAdmin
 from raftcache.node.admin.cluster_status import feature_level_blockers, fill_in_steps
 from raftcache.node.admin.diagnostics import DiagnosticsAdmin
+from raftcache.node.admin.failure_domains import domain_shortage
 from raftcache.node.admin.health import uneven_timeouts
 from raftcache.node.admin.jobs import JobAdmin, space_of, submit_result
 from raftcache.node.admin.join import describe_join, with_joined
@@ -86,15 +88,22 @@ class ClusterAdmin:
         self.tokens = TokenAdmin(self.auth_table, node.clock)
 
     async def init(
-        self, peer_addresses: list[str], shards: int, *, for_restore: bool = False, admin: FirstAdmin | None = None
+        self,
+        peer_addresses: list[str],
+        shards: int,
+        *,
+        replicas: int = 0,
+        for_restore: bool = False,
+        admin: FirstAdmin | None = None,
     ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
-        With `shards` 0 it chooses the number of shards. With `for_restore` the cluster refuses clients until a backup
-        is restored into it. With `admin` it has that user, and access control on. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
+        With `shards` 0 it chooses the number of shards, and with `replicas` 0 the replica count is three. With
+        `for_restore` the cluster refuses clients until a backup is restored into it. With `admin` it has that user,
+        and access control on. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
         """
         return await ClusterBootstrap(self._node, self._peers).init(
-            peer_addresses, shards, for_restore=for_restore, admin=admin
+            peer_addresses, shards, replicas=replicas, for_restore=for_restore, admin=admin
         )
 
     # --- Status -------------------------------------------------------------------------------------------------------
@@ -247,17 +256,34 @@ class ClusterAdmin:
         await self._peers.update_metadata(lambda metadata: with_feature_level(metadata, NEWEST, promised=promised))
         return f"the cluster has feature level {NEWEST} now; no node can go back to an older release"
 
-    async def change_setting(self, name: str, value: str) -> str:
+    async def change_setting(self, name: str, value: str, origin: JobOrigin = OPERATOR) -> SubmitResult:
         """Changes one cluster setting, and returns a message for the operator. `name` and `value` are as operators
-        write them.
+        write them. A new value of `replicas` also starts a job, for which `origin` says who asked.
 
         Raises: `InvalidRequest` for an unknown setting or invalid value; `PreconditionFailed` if `read-leases` is
         turned on while the nodes have different election timeouts.
         """
+        if name == "replicas":
+            return await self._set_replica_count(parse_replica_count(value), origin)
         if (name, value) == ("read-leases", "on") and (uneven := uneven_timeouts(await self.cluster())):
             raise PreconditionFailed(uneven[0])
         await self._peers.update_metadata(lambda metadata: with_setting(metadata, name, value))
-        return f"{name} is {value_as_text(name, value)} in the whole cluster"
+        return SubmitResult(f"{name} is {value_as_text(name, value)} in the whole cluster")
+
+    async def _set_replica_count(self, count: int, origin: JobOrigin) -> SubmitResult:
+        """Sets the replica count, submits the job that brings the shards to it, and returns a message for the operator."""
+        spec, now_ms = ReplicaCountSpec(count), self._node.clock.wall_ms()
+        after = await self._peers.update_metadata(partial(submit_job, spec=spec, origin=origin, now_ms=now_ms))
+        lines = [f"replicas is {count} in the whole cluster"]
+        if job := replica_count_job(after):
+            lines.append(f"job {job.id}: {job.what}; `raftcache status` shows its progress")
+        if shortage := domain_shortage(after):
+            lines.append(f"{shortage.text}; the shards grow when enough nodes have joined")
+        if count == 1:
+            lines.append(
+                "with one replica, a shard stops when its node does, and its data is lost with that node's disk"
+            )
+        return SubmitResult("\n".join(lines), job)
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
@@ -305,6 +331,8 @@ class ClusterAdmin:
         summary = (
             f"shard {shard}: {change.describe()}; failure tolerance {tolerance.before} now, {tolerance.after} after"
         )
+        if spec.action == "remove" and metadata.settings.heal and shard in shards_to_resize(planned, shrink=False):
+            summary += f"; the cluster will add a replica again, because replicas is {metadata.settings.replicas}"
         job = None
         if change.action != "cancel":
             conditions = NodeConditions(self._node.clock.wall_ms(), {node.node for node in info.nodes if node.alive})

@@ -12,7 +12,7 @@ from typing import Final
 from raftcache.catalog.changes.membership import failure_tolerance
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.settings import settings_as_text
-from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
 from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
@@ -149,7 +149,7 @@ def _membership(placed: ReplicaMetadata, shard: ShardMetadata, report: ReplicaSt
     The Raft configuration in `report` decides. The cluster metadata does if there is no report, or if the reporting
     replica knows no members, as after it has lost its state.
     """
-    if isinstance(shard.change, ReplicaChange) and placed.replica == shard.change.leaving:
+    if isinstance(shard.change, (ReplicaChange, ReplicaCountChange)) and shard.change.removes(placed.replica):
         return "leaving"
     if report is None or not report.voters:
         return placed.membership

@@ -1,26 +1,23 @@
-"""Finds what `raftcache status` reports about failure domains: missing labels, and shards that depend on one zone, rack
-or host.
+"""Finds what `raftcache status` reports about failure domains: missing labels, shards that depend on one zone, rack or
+host, and too few hosts or zones for the replica count.
 """
 
 from collections.abc import Iterator
 
+from raftcache.catalog.changes.job_submit import replica_count_job
+from raftcache.catalog.changes.replica_count import shards_to_resize
 from raftcache.catalog.jobs import format_nodes
-from raftcache.catalog.metadata import ClusterMetadata, NodeState, format_shards
-from raftcache.catalog.placement import Locality, missing_label
-from raftcache.ids import NodeId, ShardId
+from raftcache.catalog.metadata import ClusterMetadata, format_shards
+from raftcache.catalog.placement import Locality, count_hosts, missing_label
+from raftcache.ids import ShardId
 from raftcache.node.admin.findings import Finding
-
-
-def remaining_localities(metadata: ClusterMetadata) -> dict[NodeId, Locality]:
-    """Returns the zone, rack and host labels of each node that is not being removed from the cluster."""
-    return {node: listed.locality for node, listed in metadata.nodes.items() if listed.state is not NodeState.LEAVING}
 
 
 def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     """Yields a notice for `raftcache status` if only some nodes have a zone or a rack label, because replicas are then
     not spread over zones or racks.
     """
-    label, lacking = missing_label(remaining_localities(metadata))
+    label, lacking = missing_label(metadata.remaining_localities())
     if lacking:
         text = (
             f"the label {label} is missing on {format_nodes(lacking, metadata.short_name)}: "
@@ -57,6 +54,35 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     for name, shards in sorted(exposed.items()):
         text = f"a failure of {name} would stop {format_shards(shards)}: it holds at least half of their voters"
         yield Finding("spread_lost", text)
+
+
+def replica_count_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
+    """Yields a notice for `raftcache status` if the cluster has too few hosts or zones for its replica count, and one
+    if shards have fewer replicas than they could have while no job is adding any.
+    """
+    if shortage := domain_shortage(metadata):
+        yield shortage
+    if replica_count_job(metadata) is None and (short := shards_to_resize(metadata, shrink=False)):
+        why = "too few nodes are up, active and have free space"
+        if not metadata.settings.jobs_moves_max:
+            why = "jobs.moves-max is 0"
+        elif not metadata.settings.heal:
+            why = f"healing is off; `raftcache cluster set replicas {metadata.settings.replicas}` adds them"
+        yield Finding("under_replicated", f"replicas are missing in {format_shards(list(short))}: {why}")
+
+
+def domain_shortage(metadata: ClusterMetadata) -> Finding | None:
+    """Returns the notice that the cluster has too few hosts or zones for its replica count, or None if it has enough."""
+    count, hosts = metadata.settings.replicas, count_hosts(metadata.remaining_localities())
+    if hosts < count:
+        return Finding("too_few_hosts", f"{count} replicas need {count} hosts, and the cluster has {hosts}")
+    if metadata.voters_per_shard() < count:
+        text = (
+            f"{count} replicas need more hosts in the smaller zones or racks: "
+            f"one would hold {count // 2 + 1} replicas of a shard, and its failure would stop the shard"
+        )
+        return Finding("too_few_zones", text)
+    return None
 
 
 def _rack_name(locality: Locality) -> str:

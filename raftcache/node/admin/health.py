@@ -13,7 +13,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
 from raftcache.controller.balancer.planner import dead_node_reason
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
-from raftcache.node.admin.failure_domains import label_findings, spread_findings
+from raftcache.node.admin.failure_domains import label_findings, replica_count_findings, spread_findings
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
@@ -52,6 +52,7 @@ def find_problems(
     found.extend(_cluster_findings(metadata, info))
     found.extend(label_findings(metadata))
     found.extend(spread_findings(metadata))
+    found.extend(replica_count_findings(metadata))
     for finding in found:
         finding.text = redact_keys(finding.text)
     return found

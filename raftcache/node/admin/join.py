@@ -5,6 +5,7 @@ pure.
 from collections import Counter
 
 from raftcache.catalog.changes.node_replacement import is_automatic_successor, replace_node, replacements_by
+from raftcache.catalog.changes.replica_count import shards_to_resize
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, NodeMetadata, NodeState, with_node
 from raftcache.catalog.node_identity import NodeIdentity
@@ -12,7 +13,6 @@ from raftcache.catalog.placement import missing_label
 from raftcache.catalog.settings import SETTINGS
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import CATALOG_SHARD
-from raftcache.node.admin.failure_domains import remaining_localities
 
 
 def with_joined(
@@ -65,6 +65,8 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
     for other in metadata.nodes.values():
         if other.node != listed.node and other.peer_address == listed.peer_address:
             return f"member {other.name} had this address: `raftcache node replace {other.name} {found.address}` moves its replicas here"
+    if metadata.settings.heal and shards_to_resize(metadata, shrink=False):
+        return f"the shards now grow to {metadata.voters_per_shard()} replicas: `raftcache status` shows the progress"
     if obstacle := _balance_obstacle(found, listed, metadata):
         return f"balance gives it no replicas, because {obstacle}"
     wait = SETTINGS["balance.after"].format(metadata.settings.balance_after_ms)
@@ -79,7 +81,7 @@ def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: Clust
         return "jobs.moves-max is 0"
     if not found.free_bytes:
         return "its disk is full (storage.disk_free_bytes_min)"
-    localities = remaining_localities(metadata)
+    localities = metadata.remaining_localities()
     label, lacking = missing_label(localities)
     if (
         listed.node in lacking

@@ -15,7 +15,7 @@ from collections import Counter
 from functools import partial
 
 from raftcache.catalog.metadata import NodeState, ShardMetadata
-from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
 from raftcache.shard.env import Env
@@ -122,20 +122,26 @@ class LeaderTransfers:
         the target, or `NO_REPLICA` if there is none.
 
         Voters that already failed to take over in this term are chosen last, even after those on drained nodes, because
-        writes wait during each attempt.
+        writes wait during each attempt. A voter that is about to be removed is avoided too.
 
         Raises: `PreconditionFailed` if `to` cannot lead.
         """
         attempts = _attempts_in_term(replica)
         if to == NO_REPLICA:
             candidates = [
-                (-attempts.get(peer, 0), not self._is_drained(self._registry.node_of(peer)), progress.match, -peer)
+                (
+                    -attempts.get(peer, 0),
+                    self._stays_in_group(replica, peer),
+                    not self._is_drained(self._registry.node_of(peer)),
+                    progress.match,
+                    -peer,
+                )
                 for peer, progress in replica.raft.progress.items()
                 if replica.raft.is_transfer_candidate(peer)
             ]
             if not candidates:
                 return NO_REPLICA
-            to = ReplicaId(-max(candidates)[3])
+            to = ReplicaId(-max(candidates)[-1])
         replica.raft.transfer_leadership(to)
         attempts[to] = attempts.get(to, 0) + 1
         name = self._registry.node_name_of(to)
@@ -349,7 +355,10 @@ class LeaderTransfers:
         shard = self._registry.metadata.shards.get(replica.shard)
         if shard is None:
             return True
-        leaving = isinstance(shard.change, ReplicaChange) and peer == shard.change.outgoing
+        change = shard.change
+        if isinstance(change, ReplicaCountChange) and change.removes(peer):
+            return False
+        leaving = isinstance(change, ReplicaChange) and peer == change.outgoing
         return not leaving and shard.replica(peer) is not None
 
     def _on_candidate_health(

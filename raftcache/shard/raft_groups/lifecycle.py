@@ -170,7 +170,7 @@ class ReplicaLifecycle:
         """Returns whether the replica is being added to its group, and is not a voter yet."""
         listed = self._registry.metadata.shards.get(replica.shard)
         votes = replica.replica_id in replica.raft.configuration.voters
-        return not votes and listed is not None and listed.receiving_node() == self._registry.node
+        return not votes and listed is not None and self._registry.node in listed.receiving_nodes()
 
     def catching_up(self) -> list[ShardId]:
         """Returns the shards whose voter on this node follows a leader, and has not caught up with one since it was

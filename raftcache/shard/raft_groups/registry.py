@@ -279,6 +279,22 @@ class ReplicaRegistry:
                 lost.append(shard.shard)
         return lost
 
+    def under_replicated_shards(self) -> list[ShardId]:
+        """Returns the shards, out of all in the cluster, of which this node can reach fewer voters than the cluster's
+        replica count.
+        """
+        if self.removed:
+            return []
+        metadata = self.metadata
+        reached = {node for node in metadata.nodes if node == self.node or self._network.connected(node)}
+        return [
+            shard.shard
+            for shard in metadata.shards.values()
+            # Nothing depends on a shard without slots.
+            if (shard.ranges or shard.shard == CATALOG_SHARD)
+            and len([each for each in shard.voters() if each.node in reached]) < metadata.settings.replicas
+        ]
+
     # --- Leaders ------------------------------------------------------------------------------------------------------
 
     def remote_leader(self, shard: ShardId) -> NodeId | None:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import assert_never
 
-from raftcache.catalog.changes import membership, split
+from raftcache.catalog.changes import membership, replica_count, split
 from raftcache.catalog.changes.steps import (
     ChangeStep,
     ReconfigureStep,
@@ -27,7 +27,7 @@ from raftcache.catalog.changes.steps import (
     WaitStep,
 )
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
-from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, Split
+from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, ReplicaId, ShardId
 from raftcache.shard.env import Env
@@ -170,6 +170,9 @@ class Reconciler:
                 return membership.next_step(
                     change, shard.shard, raft, own=own, lag_entries_max=lag_entries_max, now_ms=now_ms
                 )
+            case ReplicaCountChange():
+                lag_entries_max = self._env.settings.learner_lag_entries_max
+                return replica_count.next_step(change, shard.shard, raft, lag_entries_max=lag_entries_max)
             case NewShard():
                 return split.new_shard_step(shard, raft)
             case Split():

@@ -199,11 +199,9 @@ class SnapshotTransfers:
         """
         metadata = self._registry.metadata
         limit, listed = metadata.settings.jobs_bytes_per_second, metadata.shards.get(shard)
-        if not limit or listed is None or listed.receiving_node() != node:
+        if not limit or listed is None or node not in listed.receiving_nodes():
             return 0
-        return max(
-            BYTES_PER_SECOND_MIN, limit // sum(each.receiving_node() is not None for each in metadata.shards.values())
-        )
+        return max(BYTES_PER_SECOND_MIN, limit // sum(len(each.receiving_nodes()) for each in metadata.shards.values()))
 
     def _on_sent(self, outgoing: _OutgoingSnapshot, to: ReplicaId, reader: SnapshotReader, ok: bool) -> None:
         """Handles the end of sending a snapshot to the follower `to`: emits `snapshot_sent`, and tells the Raft core

@@ -127,4 +127,4 @@ def test_a_running_decommission_fills_no_disk() -> None:
     metadata = submit(cluster(empty=1), DecommissionSpec((A,)))
     facts = replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: SPACE_FOR_ONE}, SIZES))
     shards = advance_jobs(metadata, facts).shards
-    assert (D, None) == (shards[ONE].receiving_node(), shards[TWO].receiving_node())
+    assert ((D,), ()) == (shards[ONE].receiving_nodes(), shards[TWO].receiving_nodes())

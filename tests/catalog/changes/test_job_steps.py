@@ -52,7 +52,7 @@ def carried_out(metadata: ClusterMetadata) -> ClusterMetadata:
 
 
 def receivers(metadata: ClusterMetadata) -> list[NodeId]:
-    return [node for shard in metadata.shards.values() if (node := shard.receiving_node())]
+    return [node for shard in metadata.shards.values() for node in shard.receiving_nodes()]
 
 
 def test_every_kind_of_job_survives_the_metadata_format() -> None:
@@ -305,4 +305,4 @@ def test_a_decommission_chooses_a_receiver_that_the_shards_leader_reaches(blocke
         NodeConditions(2, set(metadata.nodes)), blocked={shard: {blocked: "a link"} for shard in metadata.shards}
     )
     shards = advance_jobs(metadata, facts).shards
-    assert [reached, reached] == [shards[ONE].receiving_node(), shards[TWO].receiving_node()]
+    assert [reached, reached] == [*shards[ONE].receiving_nodes(), *shards[TWO].receiving_nodes()]

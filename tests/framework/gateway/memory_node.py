@@ -241,7 +241,13 @@ class MemoryAdministration:
             raise self.error
 
     async def init(
-        self, peer_addresses: list[str], shards: int, *, for_restore: bool = False, admin: object = None
+        self,
+        peer_addresses: list[str],
+        shards: int,
+        *,
+        replicas: int = 0,
+        for_restore: bool = False,
+        admin: object = None,
     ) -> ClusterId:
         self._ask("init", peer_addresses, shards)
         return CLUSTER
@@ -286,9 +292,9 @@ class MemoryAdministration:
         self._ask("raise_feature_level", dry_run)
         return "raised"
 
-    async def change_setting(self, name: str, value: str) -> str:
+    async def change_setting(self, name: str, value: str, origin: object = None) -> SubmitResult:
         self._ask("change_setting", name, value)
-        return "set"
+        return SubmitResult("set")
 
     def locate(self, key: bytes, namespace: str) -> tuple[Slot, ShardId]:
         self._ask("locate", key, namespace)

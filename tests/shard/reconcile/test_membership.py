@@ -239,6 +239,8 @@ def test_removed_replica_in_a_partition_comes_back_to_nothing() -> None:
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1], CATALOG)
     leader = nodes.make_leader(nodes[1])
+    # Otherwise the cluster would give the node a new replica, to get back to three.
+    administer(nodes, leader.administration.change_setting("heal", "off"))
     removed = nodes[3]
     nodes.isolate(removed)
     change(nodes, leader, "remove", removed)

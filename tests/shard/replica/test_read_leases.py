@@ -13,7 +13,7 @@ from tests.simulation.zoo import broken
 
 
 def switch(nodes: InProcessCluster, value: str, *, asked: int = 1) -> str:
-    return administer(nodes, nodes[asked].administration.change_setting("read-leases", value))
+    return administer(nodes, nodes[asked].administration.change_setting("read-leases", value)).description
 
 
 @pytest.fixture

@@ -40,7 +40,11 @@ class ClusterService:
         """Creates a new cluster from the fresh nodes at the request's addresses, and returns the cluster's id."""
         admin = FirstAdmin(request.admin, request.admin_password) if request.admin or request.admin_password else None
         cluster = await self._admin.init(
-            list(request.peer_addresses), request.shards, for_restore=request.for_restore, admin=admin
+            list(request.peer_addresses),
+            request.shards,
+            replicas=request.replicas,
+            for_restore=request.for_restore,
+            admin=admin,
         )
         return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
 
@@ -119,10 +123,12 @@ class ClusterService:
         description = await self._admin.raise_feature_level(dry_run=request.dry_run)
         return admin_pb2.RaiseFeatureLevelResponse(description=description)
 
-    async def change_setting(self, request: admin_pb2.ChangeSettingRequest) -> admin_pb2.ChangeSettingResponse:
+    async def change_setting(
+        self, request: admin_pb2.ChangeSettingRequest, caller: AdminCaller
+    ) -> admin_pb2.ChangeSettingResponse:
         """Changes one cluster-wide setting while the cluster runs, and returns a description of the change."""
-        description = await self._admin.change_setting(request.name, request.value)
-        return admin_pb2.ChangeSettingResponse(description=description)
+        changed = await self._admin.change_setting(request.name, request.value, caller.job_origin())
+        return admin_pb2.ChangeSettingResponse(description=changed.description, job=job_id_of(changed))
 
     async def locate_key(self, request: admin_pb2.LocateKeyRequest) -> admin_pb2.LocateKeyResponse:
         """Returns the slot and the shard that a key belongs to. Raises: `InvalidRequest` if the key is empty;

@@ -24,6 +24,7 @@ from raftcache.errors import (
 from raftcache.gateway.grpc.admin.rules import RULES
 from raftcache.gateway.grpc.admin.service import CALLS_AT_ONCE_MAX, USER_CALLS_AT_ONCE_MAX, admin_methods
 from raftcache.ids import CATALOG_SHARD
+from raftcache.node.admin.model import SubmitResult
 from raftcache.node.admin.peer_client import PeerClient
 from tests.framework.auth import AuthBench, password_of, prefix_role
 from tests.framework.gateway.memory_node import MemoryAdministration, MemoryNode
@@ -135,10 +136,10 @@ async def test_right_is_checked_again_after_waiting_in_the_queue() -> None:
     bench, administration, release = AuthBench(), MemoryAdministration(), asyncio.Event()
     login, started = bench.add_user("olga", "operator"), []
 
-    async def change_setting(name: str, value: str) -> str:
+    async def change_setting(name: str, value: str, origin: object) -> SubmitResult:
         started.append(name)
         await release.wait()
-        return "set"
+        return SubmitResult("set")
 
     administration.change_setting = change_setting  # type: ignore[method-assign]
     methods = admin_methods(administration, MemoryNode().gateway(auth=bench))
