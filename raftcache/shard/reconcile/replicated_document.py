@@ -139,6 +139,8 @@ class ReplicatedDocument(Generic[D]):
         self._recent_patches: list[bytes] = []
         """The consecutive patches that led to `_recent_epoch`, oldest first."""
         self._recent_epoch = 0
+        self._whole: DocumentChanges | None = None
+        """The whole document, if it was encoded for another node since the last tick. Many may need it at once."""
 
     # --- Changing it --------------------------------------------------------------------------------------------------
 
@@ -327,7 +329,7 @@ class ReplicatedDocument(Generic[D]):
         """Spreads new versions of the document between nodes. The leader of the shard that stores it pushes each change
         to all nodes; every other node pulls from a random node now and then, in case it has missed a push.
         """
-        catalog = self._registry.local(CATALOG_SHARD)
+        catalog, self._whole = self._registry.local(CATALOG_SHARD), None
         if catalog is not None and catalog.is_leader:
             if self._pushed_epoch < self._cache.newest.epoch:
                 self._push()
@@ -353,14 +355,23 @@ class ReplicatedDocument(Generic[D]):
         whole document. Returns None if it lacks nothing.
         """
         newest = self._cache.newest
-        behind = newest.epoch - epoch
-        if behind <= 0:
+        if newest.epoch <= epoch:
             return None
-        if self._recent_epoch == newest.epoch and behind <= len(self._recent_patches):
-            patches = self._recent_patches[-behind:]
-            if sum(map(len, patches)) <= PATCH_BYTES_MAX:
-                return DocumentChanges(newest.epoch, patches=patches)
-        return DocumentChanges(newest.epoch, whole=newest.encode())
+        if patches := self._patches_since(epoch):
+            return DocumentChanges(newest.epoch, patches=patches)
+        if self._whole is None or self._whole.epoch != newest.epoch:
+            self._whole = DocumentChanges(newest.epoch, whole=newest.encode())
+        return self._whole
+
+    def _patches_since(self, epoch: int) -> list[bytes]:
+        """Returns the patches that lead from the older version `epoch` to the cached one. The list is empty if they are
+        no longer kept, or too large for one message.
+        """
+        behind = self._recent_epoch - epoch
+        if self._recent_epoch != self._cache.newest.epoch or behind > len(self._recent_patches):
+            return []
+        patches = self._recent_patches[-behind:]
+        return patches if sum(map(len, patches)) <= PATCH_BYTES_MAX else []
 
     def apply_changes(self, changes: DocumentChanges) -> int | None:
         """Applies changes from another node to the cached copy, unless they are old or cannot be decoded.
@@ -370,14 +381,14 @@ class ReplicatedDocument(Generic[D]):
         try:
             if changes.patches:
                 self._apply_patches(changes.patches, changes.epoch)
-            else:
+            elif changes.whole:
                 self._apply_full_document(changes.whole, changes.epoch)
         except (ValueError, KeyError, TypeError, AttributeError, RaftCacheError) as error:
             # They are malformed, or from a newer release. The next pull tries another node.
             self._report(error)
             return None
         epoch = self._cache.newest.epoch
-        return epoch if changes.patches and epoch < changes.epoch else None
+        return epoch if not changes.whole and epoch < changes.epoch else None
 
     def _push(self) -> None:
         """Sends the document's changes since the last push to all other nodes, so that they update their cached
@@ -385,8 +396,9 @@ class ReplicatedDocument(Generic[D]):
         """
         epoch = self._cache.newest.epoch
         # A new leader does not know what the last one pushed. Nodes that lack more than the recent patches say so.
-        changes = self.changes_since(max(self._pushed_epoch, epoch - max(1, len(self._recent_patches))))
-        assert changes is not None, f"epoch {epoch} was pushed already"
+        # Only those get the whole document: sending it to hundreds of nodes would stall this one.
+        since = max(self._pushed_epoch, epoch - max(1, len(self._recent_patches)))
+        changes = DocumentChanges(epoch, patches=self._patches_since(since))
         self._pushed_epoch = epoch
         for node in sorted(self._registry.metadata.nodes):
             if node != self._registry.node:

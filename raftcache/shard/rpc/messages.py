@@ -97,7 +97,7 @@ GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=200
 
 class DocumentChanges(Struct):
     """What a node needs to bring its cached copy of a shared document, such as the cluster metadata, to the version
-    `epoch`: patches, or the whole document.
+    `epoch`: patches, or the whole document. With neither, it only announces that version.
     """
 
     epoch: Unsigned

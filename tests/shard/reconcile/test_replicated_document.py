@@ -94,6 +94,21 @@ def test_each_change_is_pushed() -> None:
         assert {1 + number} == {node.engine.metadata.epoch for node in nodes}
 
 
+def test_new_leader_sends_the_whole_document_only_to_nodes_that_lack_it() -> None:
+    """A leader without recent patches announces its version, and sends the document to the nodes that are behind."""
+    nodes = InProcessCluster(3)
+    leader = nodes.make_leader(nodes[1], CATALOG)
+    shared = {node.node: share(node) for node in nodes}
+    for node in (1, 2):
+        shared[NodeId(node)][1].adopt(Count(5, 42))
+    nodes.calls.clear()
+    shared[leader.node][0].tick()
+    nodes.run()
+    pushes = [(call.target, KIND.push.request.decode(call.payload)) for call in nodes.calls]
+    assert [3] == [target for target, changes in pushes if changes.whole]
+    assert [Count(5, 42)] * 3 == [copy.newest for _, copy in shared.values()]
+
+
 def test_change_that_fits_into_no_frame_is_refused() -> None:
     """It is never proposed, so the catalog goes on with the next change."""
     nodes = InProcessCluster(1, frame_bytes_max=128 << 10, entry_bytes_max=32 << 10, append_bytes_max=32 << 10)
