@@ -75,6 +75,7 @@ from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
 from raftcache.shard.rpc import messages as rpcs
 from raftcache.shard.split.copy import SplitContext
+from raftcache.shard.split.split_point import PERIOD_TICKS, SLOT_SAMPLES, SPLIT_POINTS, SplitPointFinder
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.backups import BackupCopies
 from raftcache.shard.state.checkpoints import Checkpointer
@@ -187,6 +188,7 @@ class Engine:
             SplitContext(env, self.registry, self.ready_queue, self.lifecycle, self.router, self.internal_proposals),
             self.replicated_metadata.update,
         )
+        self.split_points = SplitPointFinder(env, self.registry)
         self.reconciler = Reconciler(
             env,
             self.registry,
@@ -230,6 +232,8 @@ class Engine:
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
         serve(rpcs.SHARD_CLOSED, self.splitter.on_closed_notice)
+        serve_deferred(SPLIT_POINTS, self.split_points.on_points_request)
+        serve(SLOT_SAMPLES, self.split_points.on_samples_request)
         serve(LOAD_REPORT, lambda _: self.load_reporter.report())
         serve(COUNT_LED_SHARDS, partial(count_led_shards, self.registry))
 
@@ -594,6 +598,7 @@ class Engine:
         self.leader_transfers.start_timers()
         every(1, self.watches.tick)
         every(1, self.splitter.tick)
+        every(PERIOD_TICKS, self.split_points.end_period)
         self.reconciler.start_timers()
         every(1, self.load_reporter.tick)
         every(1, self.controller.tick)

@@ -11,5 +11,6 @@ or does I/O.
 - `staleness`: how far a replica may be behind its leader, which a stale read reports as its age.
 - `shard_clock`: the replica's estimate of the shard's time, by which keys expire.
 - `pending_requests`: gives every request on the node exactly one reply, by its deadline.
+- `slot_sampler`: samples the slots of requests, so that a split can halve the load.
 - `tracing`: the tracing spans of requests and log entries.
 """

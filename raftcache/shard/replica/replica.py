@@ -26,6 +26,7 @@ from raftcache.shard.replica.bookkeeping import ElectionHistory, ReplicaSpace, T
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.shard_clock import ShardClock
+from raftcache.shard.replica.slot_sampler import SlotSampler
 from raftcache.shard.replica.staleness import Staleness
 from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.replica.writes import PendingWrites
@@ -123,6 +124,7 @@ class Replica:
         self.commands_applied = 0
         self.requests_received = 0
         """The number of reads and writes that were queued here. The balancer takes it for the replica's load."""
+        self.slot_sampler = SlotSampler(self.replica_id)
         self._reported_log_regressions = 0
 
     def inherit_counters(self, earlier: "Replica") -> None:
@@ -272,6 +274,7 @@ class Replica:
         `reads.start_round` take them up.
         """
         self.requests_received += len(requests)
+        self.slot_sampler.observe(requests)
         for request in requests:
             request.replica = self.replica_id
             if request.operation.writes():
@@ -282,6 +285,7 @@ class Replica:
     def enqueue_stale(self, reads: list[Request]) -> None:
         """Queues stale reads, which the next `serve_reads` serves from the state as it is."""
         self.requests_received += len(reads)
+        self.slot_sampler.observe(reads)
         for request in reads:
             request.replica = self.replica_id
             self.reads.enqueue_stale(request)

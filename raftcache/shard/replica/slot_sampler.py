@@ -1,0 +1,58 @@
+"""Samples the slots of the operations that one replica receives, so that a split can halve its shard's load.
+
+Every request passes a replica's queues, whichever protocol it came by. A batch counts as its operations. The gaps
+between samples vary, because a fixed one could fall in step with a client's loop. The shards of a node share no slots,
+so all its samplers together hold little more than two numbers for each slot.
+
+Caveat: scans and other operations on a whole shard count for no slot.
+"""
+
+from typing import Final
+
+from raftcache.shard.request import Request
+from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.operations import PutMany
+
+MEAN_GAP: Final = 32
+"""The mean number of operations for which one sample stands."""
+_MODULUS: Final = 65537
+_MULTIPLIER: Final = 75
+"""With `_MODULUS`, the Lehmer generator that draws the gaps. Its numbers are small, so compiled code allocates none."""
+
+
+class SlotSampler:
+    """The number of sampled operations in each slot of one replica, in the current period and the one before."""
+
+    def __init__(self, seed: int) -> None:
+        self._state = 1 + seed % (_MODULUS - 1)
+        self._until_sample = MEAN_GAP
+        """The position, counted from 1, of the next operation to sample among those that are still to come."""
+        self._current: dict[int, int] = {}
+        self._previous: dict[int, int] = {}
+
+    def observe(self, requests: list[Request]) -> None:
+        """Samples the operations of `requests`."""
+        until_sample = self._until_sample
+        for request in requests:
+            until_sample -= request.operation.write_count()
+            while until_sample <= 0:
+                operation = request.operation
+                slot = request.slot
+                if isinstance(operation, PutMany):
+                    slot = slot_in(operation.namespace, operation.keys[until_sample - 1])
+                if slot >= 0:
+                    self._current[slot] = self._current.get(slot, 0) + 1
+                self._state = self._state * _MULTIPLIER % _MODULUS
+                until_sample += 1 + self._state % (2 * MEAN_GAP - 1)
+        self._until_sample = until_sample
+
+    def end_period(self) -> None:
+        """Starts a new period, and forgets the samples from before the one that has just ended."""
+        self._previous, self._current = self._current, {}
+
+    def samples(self) -> dict[int, int]:
+        """Returns the number of samples in the current and the previous period, for each slot that has any."""
+        samples = dict(self._previous)
+        for slot, count in self._current.items():
+            samples[slot] = samples.get(slot, 0) + count
+        return samples
