@@ -671,12 +671,12 @@ class Shard(_message.Message):
     failure_tolerance: _builtins.int
     """How many more of its voters may fail before it stops."""
     change: _builtins.str
-    """The membership change in progress and what it waits for, in words; empty = none."""
+    """The membership change or split in progress and what it waits for, in words; empty = none."""
     keys: _builtins.int
     """How many keys it holds; unset = unknown."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotRange]:
-        """The slots it owns."""
+        """The slots it owns. A shard that a split is still filling, or has closed, owns none."""
 
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]:
@@ -1084,6 +1084,80 @@ class ChangeReplicasResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeReplicasResponse: _TypeAlias = ChangeReplicasResponse  # noqa: Y015
+
+@_typing.final
+class SplitShardRequest(_message.Message):
+    """Submits the job that splits a shard. Without `at` and `by_load`, it is split where its keys halve."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    BY_LOAD_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard."""
+    at: _builtins.int
+    """The first slot of the second new shard."""
+    by_load: _builtins.bool
+    """Whether to split where the shard's recent requests halve. It cannot be combined with `at`."""
+    dry_run: _builtins.bool
+    """Whether to check and describe the split without making it."""
+    key: _builtins.str
+    """An idempotency key of the caller's choice. While the history has a job with this key, the call submits no new one."""
+    reason: _builtins.str
+    """The reason for the split, which the job history keeps."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        at: _builtins.int | None = ...,
+        by_load: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+        key: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_at", b"_at", "at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_at", b"_at", "at", b"at", "by_load", b"by_load", "dry_run", b"dry_run", "key", b"key", "reason", b"reason", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__at: _TypeAlias = _typing.Literal["at"]  # noqa: Y015
+    _WhichOneofArgType__at: _TypeAlias = _typing.Literal["_at", b"_at"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__at) -> _WhichOneofReturnType__at | None: ...
+
+Global___SplitShardRequest: _TypeAlias = SplitShardRequest  # noqa: Y015
+
+@_typing.final
+class SplitShardResponse(_message.Message):
+    """The split that was submitted, or would be in a dry run."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """A description for the operator."""
+    job: _builtins.int
+    """The id of the job; 0 = none was submitted."""
+    at: _builtins.int
+    """The first slot of the second new shard."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+        job: _builtins.int = ...,
+        at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "description", b"description", "job", b"job"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SplitShardResponse: _TypeAlias = SplitShardResponse  # noqa: Y015
 
 @_typing.final
 class ChangeNodesRequest(_message.Message):

@@ -75,6 +75,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasResponse.FromString,
                 _registered_method=True)
+        self.SplitShard = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/SplitShard',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.SplitShardRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.SplitShardResponse.FromString,
+                _registered_method=True)
         self.ChangeNodes = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/ChangeNodes',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesRequest.SerializeToString,
@@ -242,6 +247,13 @@ class AdminServiceServicer(object):
 
     def ChangeReplicas(self, request, context):
         """Adds, removes, moves or promotes one replica of one shard.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SplitShard(self, request, context):
+        """Begins to split a shard into two new ones. It goes on serving meanwhile.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -443,6 +455,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ChangeReplicas,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasResponse.SerializeToString,
+            ),
+            'SplitShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.SplitShard,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.SplitShardRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.SplitShardResponse.SerializeToString,
             ),
             'ChangeNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeNodes,
@@ -772,6 +789,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/ChangeReplicas',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SplitShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/SplitShard',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.SplitShardRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.SplitShardResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,6 +56,8 @@ class AdminServiceStub:
     """Removes a node that holds no replicas."""
     ChangeReplicas: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeReplicasRequest, _admin_pb2.ChangeReplicasResponse]
     """Adds, removes, moves or promotes one replica of one shard."""
+    SplitShard: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SplitShardRequest, _admin_pb2.SplitShardResponse]
+    """Begins to split a shard into two new ones. It goes on serving meanwhile."""
     ChangeNodes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeNodesRequest, _admin_pb2.ChangeNodesResponse]
     """Drains, undrains, labels or decommissions nodes."""
     ListJobs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]
@@ -122,6 +124,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Removes a node that holds no replicas."""
     ChangeReplicas: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeReplicasRequest, _admin_pb2.ChangeReplicasResponse]  # type: ignore[assignment]
     """Adds, removes, moves or promotes one replica of one shard."""
+    SplitShard: _aio.UnaryUnaryMultiCallable[_admin_pb2.SplitShardRequest, _admin_pb2.SplitShardResponse]  # type: ignore[assignment]
+    """Begins to split a shard into two new ones. It goes on serving meanwhile."""
     ChangeNodes: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeNodesRequest, _admin_pb2.ChangeNodesResponse]  # type: ignore[assignment]
     """Drains, undrains, labels or decommissions nodes."""
     ListJobs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]  # type: ignore[assignment]
@@ -233,6 +237,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ChangeReplicasResponse, _abc.Awaitable[_admin_pb2.ChangeReplicasResponse]]:
         """Adds, removes, moves or promotes one replica of one shard."""
+
+    @_abc_1.abstractmethod
+    def SplitShard(
+        self,
+        request: _admin_pb2.SplitShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SplitShardResponse, _abc.Awaitable[_admin_pb2.SplitShardResponse]]:
+        """Begins to split a shard into two new ones. It goes on serving meanwhile."""
 
     @_abc_1.abstractmethod
     def ChangeNodes(

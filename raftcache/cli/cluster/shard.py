@@ -1,8 +1,11 @@
-"""`raftcache shard`: lists the shards, and shows which shard and nodes hold a key."""
+"""`raftcache shard`: lists and splits the shards, and shows which shard and nodes hold a key."""
+
+from dataclasses import replace
 
 import click
 
-from raftcache.cli.cluster.replicas import replicas
+from raftcache.cli.cluster.jobs import JobOptions, job_options
+from raftcache.cli.cluster.replicas import CALL_SECONDS, replicas
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import (
     Target,
@@ -17,11 +20,12 @@ from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, wr
 
 @click.group()
 def shard() -> None:
-    """List shards, locate keys, change replicas.
+    """List and split shards, locate keys, change replicas.
 
     \b
     raftcache shard list
     raftcache shard locate user:7
+    raftcache shard split 3 --wait
     raftcache shard replicas move 3 n2 n4 --wait
     """
 
@@ -76,6 +80,45 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
         write_json("location", {**document, "leader_name": led_by, "replica_names": names})
     else:
         click.echo(f"slot {place.slot}, shard {place.shard}, leader {led_by or 'NONE'}, replicas on {', '.join(names)}")
+
+
+@shard.command()
+@click.argument("number", metavar="SHARD", type=click.IntRange(0, 2**31))
+@click.option("--at", type=click.IntRange(0, 16383), metavar="SLOT", help="The first slot of the second half.")
+@click.option(
+    "--by",
+    type=click.Choice(["keys", "load"]),
+    help="Split where the keys halve (the default), or the recent requests.",
+)
+@job_options
+def split(number: int, at: int | None, by: str | None, options: JobOptions) -> None:
+    """Split SHARD into two new shards while it serves.
+
+    The command submits a job, which copies the shard's keys into the new shards. Clients get no errors, and their writes
+    wait for a moment at the end. `raftcache jobs cancel` stops the job until then. The old shard is deleted ten minutes
+    later, and shards cannot be merged again.
+
+    \b
+    raftcache shard split 3 --dry-run            shows where the shard would be split
+    raftcache shard split 3 --wait               shows progress on standard error
+    raftcache shard split 3 --by load
+    raftcache shard split 3 --at 4096
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster.status_view import find_shard
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    if at is not None and by is not None:
+        raise click.UsageError("--at and --by both choose the slot: give one of them")
+    request = admin_pb2.SplitShardRequest(
+        shard=number, at=at, by_load=by == "load", dry_run=options.dry_run, key=options.key, reason=options.reason
+    )
+    call = replace(options.target, timeout=min(options.target.timeout, CALL_SECONDS))
+    with translate_errors(writes=not options.dry_run), AdminClient(call) as admin:
+        if not options.key:  # A repeated command finds its job, even if the shard is gone by then.
+            find_shard(admin.cluster(), number)
+        submitted = admin.split_shard(request)
+    options.show_outcome("split", {"shard": number, "at": submitted.at}, submitted.description, [submitted.job])
 
 
 shard.add_command(replicas)

@@ -68,9 +68,12 @@ def node_name(cluster: Cluster, node: int) -> str:
     return str(node)
 
 
-def slot_count(shard: admin_pb2.Shard) -> int:
-    """Returns the number of slots that `shard` owns."""
-    return sum(pair.hi - pair.lo for pair in shard.ranges)
+def _slots_text(shard: admin_pb2.Shard) -> str:
+    """Returns the slots of a shard as in `0-8191`, `catalog` for shard 0, or `none` while a split fills it or after
+    one has closed it.
+    """
+    ranges = ",".join(f"{pair.lo}-{pair.hi - 1}" for pair in shard.ranges)
+    return ranges or ("none" if shard.shard else "catalog")
 
 
 # --- For people ---------------------------------------------------------------------------------------------------
@@ -146,7 +149,7 @@ def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
     rows = [
         (
             shard.shard,
-            "catalog" if shard.shard == 0 else slot_count(shard),
+            _slots_text(shard),
             node_name(cluster, shard.leader_node) if shard.leader else "NONE",
             shard.term,
             shard.commit_index,

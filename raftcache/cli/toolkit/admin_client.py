@@ -158,6 +158,10 @@ class AdminClient:
         """Submits a job that adds, removes, moves or promotes one replica of a shard."""
         return self.change("ChangeReplicas", request, admin_pb2.ChangeReplicasResponse)
 
+    def split_shard(self, request: admin_pb2.SplitShardRequest) -> admin_pb2.SplitShardResponse:
+        """Submits the job that splits a shard into two, or describes it in a dry run."""
+        return self.change("SplitShard", request, admin_pb2.SplitShardResponse)
+
     def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
         """Submits a job (an operation that the cluster carries out in the background) that drains, undrains, labels or
         decommissions nodes.

@@ -5,7 +5,7 @@ The calls:
 - `cluster`: status, joining and removing nodes, replica changes, leader transfers, settings and upgrades.
 - `bootstrap`: creates a cluster (`raftcache init`).
 - `join`: what `raftcache node join` changes in the cluster metadata, and what it reports.
-- `jobs`: submits, lists and cancels jobs.
+- `jobs`: submits, lists and cancels jobs, and chooses where a shard is split.
 - `namespaces`: creates, changes, drops and lists namespaces.
 - `backup`: copies shards for a backup, and restores one.
 - `auth`: manages access control: the switch, users, roles and tokens.

@@ -12,7 +12,7 @@ from typing import Final
 from raftcache.catalog.changes.membership import failure_tolerance
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.settings import settings_as_text
-from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
+from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
 from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
@@ -51,7 +51,7 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
         node_info.replicas, node_info.leaders = replicas[node], leaders[node]
         node_info.catalog_voter = any(voter.node == node for voter in metadata.shards[CATALOG_SHARD].voters())
         info.nodes.append(node_info)
-    # Nothing depends on a shard without slots: it is new, and has one voter at first.
+    # Nothing depends on a shard without slots: a split is still filling it, or has closed it.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
     info.findings = find_problems(metadata, info, statuses, reports)
@@ -124,7 +124,7 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
         keys=best.keys if best else -1,
     )
     if shard.change is not None:
-        waits = leading.change_waits_for if leading else "a leader"
+        waits = leading.change_waits_for if leading else "" if isinstance(shard.change, ClosedShard) else "a leader"
         info.change = shard.change.describe() + (f"; waits for {waits}" if waits else "")
     matches = leading.match_index | {leader.replica: leader.last_index} if leader and leading else {}
     for placed in shard.replicas:

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raftcache.catalog.changes.disk_space import SpaceUsage, check_in_steps
+from raftcache.catalog.changes.disk_space import DiskBudget, SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_submit import cancel_job, find_job, submit_job
 from raftcache.catalog.changes.rolling_restart import find_rolling_restart, record_rolling_restart
+from raftcache.catalog.changes.split import check_split, slots_to_split
+from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import (
     OPERATOR,
     DecommissionSpec,
@@ -14,17 +16,22 @@ from raftcache.catalog.jobs import (
     Job,
     JobOrigin,
     JobSpec,
+    JobState,
     LabelSpec,
     ReplaceSpec,
     ReplicaChangeSpec,
     RollingRestartSpec,
+    SplitSpec,
 )
-from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
+from raftcache.ids import ShardId, Slot
 from raftcache.node.admin.model import ClusterInfo, SubmitResult
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
+from raftcache.shard.settings import MIB
+from raftcache.shard.split.split_point import SPLIT_POINTS, SplitPoint
 
 
 class JobAdmin:
@@ -108,6 +115,54 @@ class JobAdmin:
             return submit_result(job, before, dry_run=dry_run)
         return SubmitResult(f"{spec.describe(after.short_name)}: nothing to do")
 
+    async def split(
+        self, shard: ShardId, origin: JobOrigin, *, at: Slot | None = None, by_load: bool = False, dry_run: bool = False
+    ) -> tuple[Slot, SubmitResult]:
+        """Submits the job that splits a shard into two, and returns the first slot of the second half with the result.
+
+        Without `at`, the shard is split where its keys halve or, with `by_load`, its recent requests. If the shard is
+        being split already, or a job has the idempotency key of `origin`, that job is returned instead.
+
+        Raises: `InvalidRequest` for a wrong shard or slot; `PreconditionFailed` if the shard cannot be split, or too
+        few hosts have space for its copy; `Unavailable` if it has no leader.
+        """
+        metadata = await self._peers.read_metadata()
+        for job in metadata.jobs.values():
+            is_meant = (
+                job.origin.key == origin.key if origin.key else job.is_open and job.state is not JobState.CANCELLING
+            )
+            if is_meant and isinstance(job.spec, SplitSpec) and job.spec.shard == shard and at in (None, job.spec.at):
+                return job.spec.at, submit_result(job, metadata, dry_run=dry_run)
+        lo, hi = slots_to_split(metadata, shard)
+        if at is not None:
+            check_split(metadata, SplitSpec(shard, at))
+        info = await self._cluster()
+        _check_room_for_split(metadata, metadata.shards[shard], space_of(info))
+        shares = ""
+        if at is None:
+            point = await self._split_point(info, shard, by_load=by_load)
+            at, unit = Slot(point.at), "requests" if by_load else "keys"
+            shares = f", with {point.lower_percent} % and {100 - point.lower_percent} % of its {unit}"
+            if 2 * point.top_slot_percent > 100:
+                shares += f"\nslot {point.top_slot} alone has {point.top_slot_percent} % of them, and cannot be divided"
+        submitted = await self.submit(SplitSpec(shard, at), origin, dry_run=dry_run)
+        halves = f"the two new shards get the slots {lo}-{at - 1} and {at}-{hi - 1}{shares}"
+        return at, SubmitResult(f"{submitted.description}\n{halves}", submitted.job)
+
+    async def _split_point(self, info: ClusterInfo, shard: ShardId, *, by_load: bool) -> SplitPoint:
+        """Asks the shard's leader, as `info` names it, where its keys halve or, with `by_load`, its recent requests.
+
+        Raises: `Unavailable` if the shard has no leader; `PreconditionFailed` if it has had too few requests.
+        """
+        leader = next((each.leader_node for each in info.shards if each.shard == shard), None)
+        points = await self._peers.call(leader, SPLIT_POINTS, shard) if leader else None
+        if points is None:
+            raise Unavailable(f"shard {shard} has no leader that could say where it halves; try again")
+        point = points.by_load if by_load else points.by_keys
+        if point is None:
+            raise PreconditionFailed(f"shard {shard} has had too few requests lately to tell where they halve")
+        return point
+
     async def record_rolling_restart(
         self, restart: RollingRestartSpec, origin: JobOrigin = OPERATOR, *, note: str, finished: bool
     ) -> Job:
@@ -152,6 +207,23 @@ class JobAdmin:
                     raise PreconditionFailed(
                         f"node {entry.name} has node.{name} = {value!r} in its settings: change it there, and restart the node"
                     )
+
+
+def _check_room_for_split(metadata: ClusterMetadata, shard: ShardMetadata, space: SpaceUsage) -> None:
+    """Raises `PreconditionFailed` unless as many hosts as the shard has voters have an active node with the disk space
+    for a copy of it.
+    """
+    budget = DiskBudget(metadata, space)
+    active = [node for node in metadata.nodes if metadata.is_active(node)]
+    needs = f"the new shards need {len(shard.voters())} hosts with an active node"
+    if place_children(metadata, shard, active) is None:
+        raise PreconditionFailed(f"cannot split shard {shard.shard}: {needs}. Add or undrain a node first")
+    if place_children(metadata, shard, [node for node in active if budget.fits(shard.shard, node)]) is None:
+        size_mib = max(1, space.needed_bytes(shard.shard) // MIB)
+        raise PreconditionFailed(
+            f"cannot split shard {shard.shard}: {needs} that has {size_mib} MiB of disk space beyond "
+            "storage.disk_free_bytes_min, and free memory. Free some space, or add a node"
+        )
 
 
 def space_of(info: ClusterInfo) -> SpaceUsage:

@@ -116,7 +116,7 @@ def test_a_large_cluster_shows_the_shards_that_need_attention(run: Run, admin: F
         cluster.shards[number].shard = number
     cluster.shards[77].leader = 0
     lines = run("status", "--endpoint", admin.address).stdout.splitlines()
-    assert ["77"] == [line.split()[0] for line in lines if "16384" in line]
+    assert ["77"] == [line.split()[0] for line in lines if "0-16383" in line]
     assert any(line.startswith("99 more shards") for line in lines)
     listed = run("shard", "list", "--endpoint", admin.address).stdout.splitlines()
     assert 101 == len(listed)

@@ -197,6 +197,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/JoinNode": {"peer_address": "no port"},
     "AdminService/ReplaceNode": {"nodes": [1], "dry_run": True},
     "AdminService/RemoveNode": {"node": 1, "dry_run": True},
+    "AdminService/SplitShard": {"shard": 1, "dry_run": True},
     "AdminService/ChangeReplicas": {"shard": 1, "action": "REPLICA_ACTION_ADD", "node": 1, "dry_run": True},
     "AdminService/ChangeNodes": {"action": "NODE_ACTION_DRAIN", "nodes": [1], "dry_run": True},
     "AdminService/ListJobs": {"ended": True},

@@ -13,7 +13,7 @@ from raftcache.catalog.jobs import (
 )
 from raftcache.catalog.restore import RestoreSpec
 from raftcache.errors import InvalidRequest
-from raftcache.ids import NodeId
+from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import SubmitResult
@@ -47,6 +47,22 @@ class JobService:
             return admin_pb2.GetJobResponse()
         steps = await self._admin.jobs.steps(job) if request.steps else []
         return admin_pb2.GetJobResponse(job=job_message(job), steps=map(redact_keys, steps))
+
+    async def split_shard(
+        self, request: admin_pb2.SplitShardRequest, caller: AdminCaller
+    ) -> admin_pb2.SplitShardResponse:
+        """Starts a background job that splits a shard into two, and returns the job's id and the slot of the split.
+
+        Raises: `InvalidRequest` if the request has both `at` and `by_load`.
+        """
+        at = Slot(request.at) if request.HasField("at") else None
+        if at is not None and request.by_load:
+            raise InvalidRequest("name a slot, or ask for a split by load, but not both", metadata={"field": "at"})
+        origin = caller.job_origin(reason=request.reason, key=request.key)
+        at, submitted = await self._admin.jobs.split(
+            ShardId(request.shard), origin, at=at, by_load=request.by_load, dry_run=request.dry_run
+        )
+        return admin_pb2.SplitShardResponse(description=submitted.description, job=job_id_of(submitted), at=at)
 
     async def cancel_job(self, request: admin_pb2.CancelJobRequest, caller: AdminCaller) -> admin_pb2.CancelJobResponse:
         """Cancels a job (a long-running change of the cluster, such as a decommission), and returns its record. It is

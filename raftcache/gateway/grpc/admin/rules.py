@@ -83,6 +83,7 @@ RULES: Final = {
     "ReplaceNode": _OPERATE,
     "RemoveNode": _OPERATE,
     "ChangeReplicas": _OPERATE,
+    "SplitShard": _OPERATE,
     "ChangeNodes": _OPERATE,
     "CancelJob": _OPERATE,  # Only an administrator cancels a restore.
     "TransferLeader": _OPERATE,

@@ -58,7 +58,7 @@ ADMITTED: dict[str, set[str]] = {
     name: admitted
     for names, admitted in (
         ("GetCluster ListEvents ExamineNode ListJobs GetJob LocateKey GetAuthStatus", MONITORS),
-        ("JoinNode ReplaceNode RemoveNode ChangeReplicas ChangeNodes CancelJob TransferLeader", OPERATORS),
+        ("JoinNode ReplaceNode RemoveNode ChangeReplicas SplitShard ChangeNodes CancelJob TransferLeader", OPERATORS),
         ("RecordRollingRestart RaiseFeatureLevel ChangeSetting", OPERATORS),
         ("CreateNamespace ChangeNamespace", OPERATORS | {"shop-admin"}),
         ("DropNamespace", {"shop-admin"}),
