@@ -109,6 +109,8 @@ class _EventBuffer:
         if self._taken == len(self._events):
             return self._after
         position, unfinished = WatchPosition.decode(self._before), self._events[self._taken].revision
+        # After a split, the events of one new shard say nothing about the slots of the other.
+        position.divide_like(WatchPosition.decode(self._after))
         for event in self._events[: self._taken]:
             if event.revision < unfinished:
                 position.advance(slot_in(position.namespace, event.key), event.revision)

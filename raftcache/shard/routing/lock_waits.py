@@ -3,7 +3,8 @@ received them, and cost the leader nothing meanwhile.
 
 This node's replica only decides *when* a wait ends. The reply then comes from an ordinary linearizable read. So a
 replica that lags, is cut off or is replaced delays the reply by at most `WAIT_MS_MAX`, and never makes it wrong.
-Releasing a lock wakes the next waiter and no other.
+Releasing a lock wakes the next waiter and no other. A split ends the waits of its shard, whose callers then wait at the
+new shards.
 """
 
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ class LockWaiter:
 
     request: Request
     observe: ObserveLock
+    shard: ShardId
     until_ns: int
 
     def is_over(self, holder: int, revision: int) -> bool:
@@ -65,6 +67,7 @@ class LockWaits:
         """
         self.finished: list[Request] = []
         """The requests whose wait has ended. The router takes them from here to the leader."""
+        registry.owner_subscribers.append(self._on_owners_changed)
 
     def __len__(self) -> int:
         """Returns the number of requests that wait for a distributed lock to change its holder."""
@@ -72,13 +75,13 @@ class LockWaits:
 
     def add(self, request: Request, observe: ObserveLock, now_ns: int) -> None:
         """Lets `request` wait for a change of its lock, for at most half of the time to its deadline; the other half is
-        left for the read. If this node has no replica of the shard, the wait ends at the next tick.
+        left for the read. If this node has no replica of the shard, or that is not open, the wait ends at the next tick.
         """
-        waiting = LockWaiter(request, observe, now_ns)
+        waiting = LockWaiter(request, observe, self._registry.owner(request.slot), now_ns)
         lock = lock_key(observe.namespace, observe.name)
         self._waiters.setdefault(lock, []).append(waiting)
-        replica = self._registry.local(self._registry.owner(request.slot))
-        if replica is not None and replica.machine is not None:
+        replica = self._registry.local(waiting.shard)
+        if replica is not None and replica.is_open:
             waiting.until_ns += min(min(observe.wait_ms, WAIT_MS_MAX) * MS, (request.deadline_ns - now_ns) // 2)
             self.unchecked.setdefault(replica.shard, {})[lock] = None
             self._ready_queue.add(replica)
@@ -124,6 +127,16 @@ class LockWaits:
         """
         for lock in list(self._waiters):
             self._finish_due(lock, now_ns)
+
+    def _on_owners_changed(self) -> None:
+        """Ends the waits in the shards that a split has closed, because their replicas see no more changes of locks."""
+        owners = self._registry.owners
+        self.unchecked = {shard: locks for shard, locks in self.unchecked.items() if shard in owners}
+        for lock, waiters in list(self._waiters.items()):
+            for waiting in waiters:
+                if waiting.shard not in owners:
+                    waiting.until_ns = 0
+            self._finish_due(lock, 0)
 
     def _finish_due(self, lock: bytes, through_ns: int) -> None:
         """Ends the waits for the lock with the key `lock` whose time limit is at most `through_ns`. Their requests go to

@@ -200,7 +200,9 @@ class HistoryRequest(Struct):
 
     shard: ShardId
     ranges: tuple[tuple[int, int], ...]
-    """The slot ranges that the caller expects the shard to own."""
+    """The slots whose changes the caller wants. They are fewer than the shard's if the caller watches a shard that was
+    split from it.
+    """
     after: Unsigned
     through: Unsigned
     """The last revision of the page, as its first piece gave it; 0 when requesting the first piece."""
@@ -226,7 +228,17 @@ class HistoryCompacted(Struct, tag=True):
     newest_revision: Unsigned
 
 
-FETCH_HISTORY: Final = Rpc(12, HistoryRequest, HistoryPiece | HistoryCompacted | None, timeout_ms=1000)
+class HistoryInParent(Struct, tag=True):
+    """The response of a replica that was asked for key changes from before the split that created its shard. They are
+    in the history of the shard that was split, `parent`.
+    """
+
+    parent: ShardId
+    newest_revision: Unsigned
+
+
+HistoryResponse = HistoryPiece | HistoryCompacted | HistoryInParent | None
+FETCH_HISTORY: Final = Rpc(12, HistoryRequest, HistoryResponse, timeout_ms=1000)
 """Returns a shard's recent changes for watchers, or None if the receiver has no replica that is caught up."""
 
 PUSH_COMMITS: Final = Rpc(13, ShardId, None, timeout_ms=1000)

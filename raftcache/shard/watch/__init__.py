@@ -10,6 +10,7 @@
 - `supervised_sink`: keeps an exception in one watcher's sink from reaching the engine.
 
 Watchers cost a shard's leader one shared linearizable read when they start, and one message per commit and follower
-while a follower is watched. A watch position names slots and not shards, so it outlives a split if the new shard
-continues the old one's revisions.
+while a follower is watched. A watch position names slots and not shards, and the two shards that a split creates
+continue their parent's revisions. So a split only replaces a watcher's cursor with one in each new shard. What the
+watcher has not got of the parent's changes is then read from the parent's history, cut to the new shard's slots.
 """

@@ -54,6 +54,8 @@ class ShardFeed:
         self.unconfirmed: dict[WatchCursor, None] = {}
         """The new cursors that wait for the next read of the shard's current revision."""
         self.confirming = False
+        self.is_closed = False
+        """Whether the shard has refused a read because a split has closed it."""
         self.joining: list[WatchCursor] = []
         """The cursors that join a cohort before the next page is delivered."""
         self.working = False
@@ -69,35 +71,36 @@ class ShardFeed:
         """The groups of cursors that advance together, by the revision that they have reached."""
         self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
         """The pages requested from other nodes, by the revision that they follow: the page, an error, or None while the
-        request is in flight.
+        request is in flight, or is to be repeated.
         """
+        self._failed: list[int] = []
+        """The revisions in `_fetches` whose request no replica could serve. The next tick repeats them."""
 
     def tick(self, now_ns: int) -> bool:
         """Lets failed fetches of the shard's changes from other nodes be retried, and schedules delivery to the
         watchers. Returns False if the replica that supplies the changes has not been caught up with a leader for an
         election timeout, so that watchers may be missing some.
         """
-        if self._histories.current(self.shard, self.ranges) is not None:
+        if self._histories.current(self.shard) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
             self._fetcher.request_commit_push(self.shard)
-        elif not (self._cohorts or self.working):
+        elif not (self._cohorts or self.working or self.is_closed):
             # All its watchers are starting or paused, so the feed has fetched nothing and cannot be behind.
             self._caught_up_ns = now_ns
-        for after, response in list(self._fetches.items()):
-            if isinstance(response, RaftCacheError) and not isinstance(response, Compacted):
-                del self._fetches[after]
+        while self._failed:
+            del self._fetches[self._failed.pop()]
         self._wake(self)
         return now_ns - self._caught_up_ns <= self._histories.silence_ns
 
     def work(self, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
         """Delivers the shard's key changes to its watchers until there are no more, in small steps. It yields the cost
         of each, so that the caller can limit the work per event-loop iteration. It calls `end` for watchers whose
-        changes are no longer kept.
+        changes are no longer kept, or cannot be fetched.
         """
         while True:
             while self.joining:
                 cursor = self.joining.pop()
-                if not cursor.watcher.ended:
+                if not (cursor.watcher.ended or cursor.is_replaced):
                     self._cohorts.setdefault(cursor.revision, CursorCohort(cursor.revision)).add(cursor)
                 yield 1
             self._cohorts = {revision: cohort for revision, cohort in self._cohorts.items() if cohort.size}
@@ -111,16 +114,17 @@ class ShardFeed:
                         yield from self._deliver(part)
                 elif after in self._cohorts:
                     for cursor in self._cohorts[after].cursors():
-                        end(cursor.watcher, page)
+                        if not cursor.is_replaced:
+                            end(cursor.watcher, page)
                         yield WATCHER_COST
 
-    def _ready_pages(self) -> dict[int, HistoryPage | Compacted]:
+    def _ready_pages(self) -> dict[int, HistoryPage | RaftCacheError]:
         """Returns the pages of key changes that can be delivered to watchers now, each under the revision that it
-        follows; a `Compacted` error stands for changes that are no longer kept. It starts to fetch pages that this node
+        follows; an error stands for changes that cannot be had. It starts to fetch pages that this node
         lacks from other nodes.
         """
-        found: dict[int, HistoryPage | Compacted] = {}
-        history = self._histories.current(self.shard, self.ranges)
+        found: dict[int, HistoryPage | RaftCacheError] = {}
+        history = self._histories.current(self.shard)
         if history is not None:
             self.newest_revision = max(self.newest_revision, history.revision)
         behind = [revision for revision in self._cohorts if history is None or revision < history.revision]
@@ -128,21 +132,23 @@ class ShardFeed:
             if history is not None and after >= history.floor:
                 found[after] = history.page(after)
             elif after not in self._fetches and len(self._fetches) < FETCHES_MAX:
-                self._fetch(after, gone_here=history is not None)
+                self._fetch(after)
         for after, response in list(self._fetches.items()):
-            if isinstance(response, (HistoryPage, Compacted)):
+            if response is not None:
                 found.setdefault(after, response)
                 del self._fetches[after]
         return found
 
-    def _fetch(self, after: int, *, gone_here: bool) -> None:
+    def _fetch(self, after: int) -> None:
         """Requests the shard's key changes after the revision `after` from other nodes, and schedules their delivery to
-        watchers when they arrive. `gone_here` says that the local replica no longer keeps them.
+        watchers when they arrive.
         """
 
-        def done(response: HistoryPage | RaftCacheError, age_ns: int) -> None:
+        def done(response: HistoryPage | RaftCacheError | None, age_ns: int) -> None:
             self._fetches[after] = response
-            if isinstance(response, HistoryPage):
+            if response is None:
+                self._failed.append(after)
+            elif isinstance(response, HistoryPage):
                 self._caught_up_ns = max(self._caught_up_ns, self._clock.monotonic_ns() - age_ns)
                 self.newest_revision = max(self.newest_revision, response.through)
             elif isinstance(response, Compacted):
@@ -150,7 +156,7 @@ class ShardFeed:
             self._wake(self)
 
         self._fetches[after] = None
-        self._fetcher.fetch(self.shard, self.ranges, after, done, compacted_here=gone_here)
+        self._fetcher.fetch(self.shard, self.ranges, after, done)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
         """Sends a page of key changes to the watchers that have been served up to a revision within it and whose

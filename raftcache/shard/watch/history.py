@@ -6,7 +6,8 @@
 Rules of this file:
 - every replica keeps a history even without watchers, so that a watcher may resume on any node. It refers to the keys
   and records that apply has made anyway, and copies none;
-- a history begins with its `StateMachine`: at a checkpoint or a snapshot;
+- a history begins with its `StateMachine`: at a checkpoint or a snapshot. That of a shard which a split has
+  created begins no earlier than the parent's last revision;
 - after each event-loop iteration, all histories together are trimmed to `watch_history_bytes`. The largest is trimmed
   first, so a busy shard does not displace a quiet one's changes.
 """
@@ -23,8 +24,10 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
+from raftcache.statemachine.tables.meta import ShardPhase
 
 CHANGE_OVERHEAD_BYTES: Final = 200
 """The memory that a change takes besides its key and records: six list items, the headers of three `bytes`, and an
@@ -60,21 +63,41 @@ class HistoryPage:
             size += CHANGE_OVERHEAD_BYTES + change_bytes(change)
         return parts
 
+    def within(self, ranges: SlotRanges) -> "HistoryPage":
+        """Returns the page with only the changes of keys whose slots lie in `ranges`."""
+        changes = [
+            change for change in self.changes for lo, hi in ranges if lo <= slot_in(change.namespace, change.key) < hi
+        ]
+        return HistoryPage(self.after, self.through, changes)
+
 
 class WatchHistory:
     """The recent changes of one replica, in revision order, from which watchers are served."""
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
-        self.floor: int = machine.revision
-        """The revision after which the history has all changes."""
-        self.revision: int = machine.revision
-        """The revision of the newest change."""
+        self._floor: int = machine.revision
+        self._revision: int = machine.revision
         self.held_bytes = 0
         self._chunks: list[ChangeList] = []
         """The changes, oldest first.
         Invariant: no chunk is empty, and the changes of one revision lie in one chunk.
         """
+
+    @property
+    def floor(self) -> int:
+        """The revision after which the history has all changes."""
+        return max(self._floor, self.machine.ownership.first_revision)
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which the history has all changes: that of the newest change, or the one at which a split
+        has opened or closed the shard.
+        """
+        ownership = self.machine.ownership
+        if ownership.phase is ShardPhase.CLOSED:
+            return self.machine.revision
+        return max(self._revision, ownership.first_revision)
 
     def add(self, changes: ChangeList) -> int:
         """Appends key changes that the replica has just applied to the history from which watchers are served, and
@@ -83,25 +106,25 @@ class WatchHistory:
         If the changes lack the keys' previous records, which watchers need, the history is cleared instead, and the
         result is zero or negative.
         """
-        if changes.revisions[-1] == self.revision:
+        if changes.revisions[-1] == max(self._revision, self.machine.ownership.first_revision):
             # Watchers see nothing that takes no revision, such as keep-alives.
             return 0
         if changes.lacks_records:
             # Watchers must not be told that a key was absent before. They get `Compacted`, as if the history had been trimmed.
             dropped, self.held_bytes, self._chunks = self.held_bytes, 0, []
-            self.floor = self.revision = changes.revisions[-1]
+            self._floor = self._revision = changes.revisions[-1]
             return -dropped
         if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES:
             self._chunks.append(ChangeList())
         self._chunks[-1].extend(changes)
-        self.revision = changes.revisions[-1]
+        self._revision = changes.revisions[-1]
         self.held_bytes += _bytes_of(changes)
         return _bytes_of(changes)
 
     def drop_oldest(self) -> int:
         """Drops the oldest chunk of changes, and returns the bytes that this frees."""
         chunk = self._chunks.pop(0)
-        self.floor = chunk.revisions[-1]
+        self._floor = chunk.revisions[-1]
         self.held_bytes -= _bytes_of(chunk)
         return _bytes_of(chunk)
 
@@ -114,7 +137,7 @@ class WatchHistory:
         page, size = HistoryPage(after, after, []), 0
         for change in self._since(after):
             if change.revision > page.through and (size >= pages * PAGE_BYTES or 0 < through_max < change.revision):
-                break
+                return page
             page.through = change.revision
             size += CHANGE_OVERHEAD_BYTES
             if (
@@ -123,6 +146,7 @@ class WatchHistory:
             ):
                 page.changes.append(change)
                 size += change_bytes(change)
+        page.through = max(page.through, self.revision)
         return page
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
@@ -191,16 +215,24 @@ class WatchHistories:
 
         machine.subscribe(on_changes)
 
-    def current(self, shard: ShardId, ranges: SlotRanges) -> WatchHistory | None:
-        """Returns the shard's local history of key changes if watchers can rely on it: a replica runs here, owns
-        exactly the slots `ranges`, and has been caught up with a leader within an election timeout. Otherwise it
-        returns None.
+    def current(self, shard: ShardId) -> WatchHistory | None:
+        """Returns the shard's local history of key changes if watchers can rely on it to have the newest ones: a
+        replica runs here, its shard is open, and it has been caught up with a leader within an election timeout.
+        Otherwise it returns None.
+        """
+        history = self.running(shard)
+        is_current = history is not None and history.machine.is_open and self.age_ns(shard) <= self.silence_ns
+        return history if is_current else None
+
+    def running(self, shard: ShardId) -> WatchHistory | None:
+        """Returns the history of key changes of the shard's replica that runs here, or None if there is none. The
+        replica may lag, and a split may be filling its shard or have closed it.
         """
         replica = self._registry.local(shard)
-        if replica is None or replica.stopped or replica.machine is None or replica.machine.ranges != ranges:
+        if replica is None or replica.stopped or replica.machine is None:
             return None
         self.track(replica)
-        return self._by_shard.get(shard) if self.age_ns(shard) <= self.silence_ns else None
+        return self._by_shard.get(shard)
 
     def of(self, shard: ShardId) -> WatchHistory | None:
         """Returns the recent key changes that this node keeps for the shard's watchers, however far the local replica

@@ -9,7 +9,9 @@ Rules of this file:
 - one revision may be larger than a frame, so a page comes in pieces. The requests for later pieces name the page's last
   revision and an offset;
 - an idle follower learns of a commit only with the next heartbeat. While its history is read, it asks its leader to
-  announce each commit at once.
+  announce each commit at once;
+- the changes from before a shard's first revision come from the shard from which it was split, or from that one's
+  parent. These *ancestors* get no more changes, so any replica that has a page serves it, also without a leader.
 """
 
 import struct
@@ -23,7 +25,15 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.endpoint import ignore_response
-from raftcache.shard.rpc.messages import FETCH_HISTORY, PUSH_COMMITS, HistoryCompacted, HistoryPiece, HistoryRequest
+from raftcache.shard.rpc.messages import (
+    FETCH_HISTORY,
+    PUSH_COMMITS,
+    HistoryCompacted,
+    HistoryInParent,
+    HistoryPiece,
+    HistoryRequest,
+    HistoryResponse,
+)
 from raftcache.shard.watch.history import HistoryPage, WatchHistories
 from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind
@@ -39,11 +49,11 @@ round trip: some 2,000 overwrites of 100 bytes.
 
 _CHANGE: Final = struct.Struct("<BIQIII")
 
-_OnPiece = Callable[[HistoryPiece | HistoryCompacted | RaftCacheError | None], None]
+_OnPiece = Callable[[HistoryResponse | RaftCacheError], None]
 
-OnPage = Callable[[HistoryPage | RaftCacheError, int], None]
-"""The callback of a fetch. It gets the page, or `Compacted` or `Unavailable`, and the nanoseconds since the serving
-replica was last caught up.
+OnPage = Callable[[HistoryPage | RaftCacheError | None, int], None]
+"""The callback of a fetch. It gets the page, an error for the watchers that need it, or None if the fetch should be
+repeated later. It also gets the nanoseconds since the serving replica was last caught up.
 """
 
 
@@ -55,10 +65,12 @@ class _PageFetch:
     ranges: SlotRanges
     after: int
     done: OnPage
+    source: ShardId
+    """The shard whose replicas are asked: `shard`, or one from which it descends by splits."""
     nodes: list[NodeId]
     """The nodes that are still to be tried, in order. The first one is being used."""
-    compacted: bool
-    """Whether some replica no longer has the page."""
+    compacted: bool = False
+    """Whether some replica of `source` no longer has the page, or `source` was removed."""
     newest_revision: int = 0
     """The highest revision of the replicas that no longer have the page."""
     through: int = 0
@@ -96,34 +108,59 @@ class HistoryFetcher:
                 del self._push_until_tick[shard]
                 self._push_commits(shard, self._settings.push_commits)
 
+    def forget_closed(self) -> None:
+        """Forgets the requests to announce commits at once that were sent for shards which a split has closed."""
+        owners = self._registry.owners
+        self._push_requested = {shard: each for shard, each in self._push_requested.items() if shard in owners}
+
     # --- Fetching -----------------------------------------------------------------------------------------------------
 
-    def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage, *, compacted_here: bool) -> None:
-        """Requests the changes after the revision `after` from the shard's other replicas, one by one until one has
-        them, and calls `done`. `compacted_here` says that the local history no longer has them.
+    def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage) -> None:
+        """Requests the changes after the revision `after` from the other replicas of `shard`, which has the slots
+        `ranges`, one by one until one has them, and calls `done`. Changes from before the split that created the shard
+        come from the history of its parent.
         """
-        listed = self._registry.metadata.shards.get(shard)
+        self._fetch_from(_PageFetch(shard, ranges, after, done, shard, []), shard)
+
+    def _fetch_from(self, fetch: _PageFetch, source: ShardId) -> None:
+        """Looks for a page of key changes in the histories of the shard `source`: first here, then on other nodes."""
+        history = self._histories.running(source)
+        if history is not None:
+            ownership = history.machine.ownership
+            if fetch.after < ownership.first_revision:
+                fetch.newest_revision = max(fetch.newest_revision, history.revision)
+                self._fetch_from(fetch, ownership.parent)
+                return
+            if source != fetch.shard and history.floor <= fetch.after < history.revision:
+                fetch.done(history.page(fetch.after).within(fetch.ranges), 0)
+                return
+        local = self._histories.current(source) if source == fetch.shard else history
+        fetch.compacted = self._registry.is_gone(source) or (local is not None and fetch.after < local.floor)
+        listed = self._registry.metadata.shards.get(source)
         nodes = [] if listed is None else [each.node for each in listed.replicas if each.node != self._registry.node]
-        leader = self._registry.remote_leader(shard)
+        leader = self._registry.remote_leader(source)
         nodes.sort(
             key=lambda node: (not self._network.connected(node), self._failed_at_tick.get(node, 0), node == leader)
         )
-        self._request_piece(_PageFetch(shard, ranges, after, done, nodes, compacted_here))
+        fetch.source, fetch.nodes, fetch.through, fetch.data = source, nodes, 0, b""
+        self._request_piece(fetch)
 
     def _request_piece(self, fetch: _PageFetch) -> None:
         """Requests the next piece of a page of key changes for watchers from the first node that is left to try, or
         fails the fetch if there is none.
         """
         if fetch.nodes:
-            request = HistoryRequest(fetch.shard, fetch.ranges, fetch.after, fetch.through, len(fetch.data))
+            request = HistoryRequest(fetch.source, fetch.ranges, fetch.after, fetch.through, len(fetch.data))
             deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
             self._rpc.call(fetch.nodes[0], FETCH_HISTORY, request, partial(self._on_piece, fetch), deadline_ns)
         elif fetch.compacted:
             fetch.done(_compacted_error(fetch), 0)
+        elif fetch.source != fetch.shard:
+            fetch.done(_ancestor_unavailable_error(fetch), 0)
         else:
-            fetch.done(Unavailable(f"no replica of shard {fetch.shard} responds"), 0)
+            fetch.done(None, 0)
 
-    def _on_piece(self, fetch: _PageFetch, response: HistoryPiece | HistoryCompacted | RaftCacheError | None) -> None:
+    def _on_piece(self, fetch: _PageFetch, response: HistoryResponse | RaftCacheError) -> None:
         """Handles another node's response with a piece of a page of key changes for watchers: completes the fetch, or
         requests the next piece. If the node could not help, the fetch starts over with the next one.
         """
@@ -137,6 +174,10 @@ class HistoryFetcher:
             if changes is not None:
                 fetch.done(HistoryPage(fetch.after, fetch.through, changes), response.age_ns)
                 return
+        elif isinstance(response, HistoryInParent) and response.parent < fetch.source:
+            fetch.newest_revision = max(fetch.newest_revision, response.newest_revision)
+            self._fetch_from(fetch, response.parent)
+            return
         elif isinstance(response, HistoryCompacted):
             fetch.compacted, fetch.newest_revision = True, max(fetch.newest_revision, response.newest_revision)
         self._failed_at_tick[fetch.nodes.pop(0)] = self._timers.now
@@ -158,24 +199,34 @@ class HistoryFetcher:
                 self._respond(request, respond, may_wait=False)
 
     def _respond(self, request: HistoryRequest, respond: _OnPiece, *, may_wait: bool) -> None:
-        """Responds to another node's request for a shard's key changes: with a piece of them, with `HistoryCompacted`
-        if they are no longer kept, or with None if no replica here is caught up. With `may_wait`, a request that finds
-        no new changes is held back instead.
+        """Responds to another node's request for a shard's key changes: with a piece of them, with `HistoryInParent` if
+        they are older than the shard, with `HistoryCompacted` if they are no longer kept, or with None if no replica
+        here is caught up. With `may_wait`, a request that finds no new changes is held back instead.
         """
-        shard, offset = request.shard, request.offset
-        history = self._histories.current(shard, request.ranges)
-        if history is None or history.revision < request.through:
+        shard, history = request.shard, self._histories.running(request.shard)
+        if history is None:
+            respond(None)
+            return
+        machine = history.machine
+        is_ancestor = not machine.table.is_filling and machine.ranges != request.ranges
+        if machine.table.is_filling and may_wait:
+            self._waiting.setdefault(shard, []).append((request, respond))
+        elif request.after < machine.ownership.first_revision:
+            respond(HistoryInParent(machine.ownership.parent, history.revision))
+        elif history.revision < request.through or not (is_ancestor or self._histories.current(shard) is history):
             respond(None)
         elif request.after < history.floor:
             respond(HistoryCompacted(history.revision))
+        elif is_ancestor and request.after >= history.revision:
+            respond(None)
         elif may_wait and request.after >= history.revision:
             self.request_commit_push(shard)
             self._waiting.setdefault(shard, []).append((request, respond))
         else:
             page = history.page(request.after, through_max=request.through, pages=PAGES_PER_RESPONSE)
-            data = _encode(page.changes)
-            piece = data[offset : offset + self._settings.frame_bytes_max // 2]
-            respond(HistoryPiece(page.through, self._histories.age_ns(shard), len(data), piece))
+            data = _encode(page.within(request.ranges).changes if is_ancestor else page.changes)
+            piece = data[request.offset : request.offset + self._settings.frame_bytes_max // 2]
+            respond(HistoryPiece(page.through, 0 if is_ancestor else self._histories.age_ns(shard), len(data), piece))
 
     # --- Commits without delay ----------------------------------------------------------------------------------------
 
@@ -208,10 +259,24 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
     """Returns the error for watchers whose next changes no reachable replica keeps any more. It tells them to list the
     keys again.
     """
+    setting = (
+        "storage.watch_history_bytes" if fetch.source == fetch.shard else "storage.watch_history_bytes, split.retention"
+    )
     return Compacted(
-        f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes): "
+        f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept ({setting}): "
         "list the keys again, then watch from the position that comes with this error",
         metadata={"shard": str(fetch.shard), "revision": str(max(fetch.newest_revision, fetch.after))},
+    )
+
+
+def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
+    """Returns the error for watchers whose next changes were made in a shard that has been split since, and of which no
+    replica responds. The changes may still be kept, so it tells them to resume.
+    """
+    return Unavailable(
+        f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "
+        "resume from the position, on any node",
+        metadata={"shard": str(fetch.shard)},
     )
 
 

@@ -6,6 +6,8 @@ Rules of this file:
 - "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers of a
   shard share one read;
 - no events must mean no changes. If that cannot be guaranteed for an election timeout, watchers end with `Unavailable`;
+- a watcher's cursors are in the shards that own its slots now. When a split closes one, cursors in the two new shards
+  continue from the same revision, and the sink notices nothing;
 - an exception in a sink ends that sink's watcher, and nothing else;
 - each event-loop iteration does a bounded amount of work for watchers, after the replies to requests have left.
 """
@@ -15,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable
+from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -28,7 +30,7 @@ from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, is_pinned, slot_in
-from raftcache.statemachine.model.watch_position import SlotRanges, WatchPosition, bad_position_error
+from raftcache.statemachine.model.watch_position import RevisionSpan, SlotRanges, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
@@ -48,6 +50,8 @@ outrun watchers.
 """
 AT_ONCE_MAX: Final = 64
 """The number of watchers that `for_each` handles before it returns."""
+CURSORS_OVERDRAFT: Final = 2
+"""The multiple of the node's limit on cursors up to which splits may add cursors to running watchers."""
 PAUSE_NS_MAX: Final = 10_000 * MS
 """A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
 a network.
@@ -88,6 +92,7 @@ class WatchHub:
         self._checking = False
         self._namespaces_epoch = 0
         """The epoch of the namespace list when watchers were last checked for dropped and renamed namespaces."""
+        registry.owner_subscribers.append(self._on_owners_changed)
 
     # --- Called by the gateways ---------------------------------------------------------------------------------------
 
@@ -121,8 +126,6 @@ class WatchHub:
                 watcher.namespace_name = namespace.name
         watcher.sink = SupervisedSink(sink, partial(self._on_sink_error, watcher))
         for shard, ranges in slots.items():
-            if shard in self._feeds and self._has_moved(self._feeds[shard]):
-                raise _slots_moved_error(shard)
             watcher.cursors.append(WatchCursor(watcher, shard, start.within(ranges), from_now=not position))
         watcher.unconfirmed = len(slots)
         self._cursors += len(slots)
@@ -168,18 +171,25 @@ class WatchHub:
         if isinstance(error, Compacted):
             self.compacted += 1
         for cursor in watcher.cursors:
-            feed = self._feeds[cursor.shard]
-            cursor.leave_cohort()
-            feed.unconfirmed.pop(cursor, None)
+            feed = self._detach(cursor)
             if isinstance(error, Compacted):
                 # The client lists the keys again, and that list includes everything up to this revision.
                 cursor.revision = feed.newest_revision
-            del feed.watchers[watcher]
-            if not feed.watchers:
-                del self._feeds[cursor.shard]
         position = watcher.position()
         watcher.cursors, watcher.paused = [], []
         watcher.sink.ended(error, position)
+
+    def _detach(self, cursor: WatchCursor) -> ShardFeed:
+        """Stops the delivery of its shard's changes to `cursor`, and returns the shard's feed. A feed without watchers
+        is dropped.
+        """
+        feed = self._feeds[cursor.shard]
+        cursor.leave_cohort()
+        feed.unconfirmed.pop(cursor, None)
+        del feed.watchers[cursor.watcher]
+        if not feed.watchers:
+            del self._feeds[cursor.shard]
+        return feed
 
     def _on_sink_error(self, watcher: Watcher, error: Exception) -> None:
         """Handles an exception, which is a bug, from the receiver of a watcher's events: reports it, and ends the
@@ -209,17 +219,17 @@ class WatchHub:
             if self._registry.owner(slot) >= 0:
                 return {self._registry.owner(slot): ((slot, slot + 1),)}
         else:
-            shards = self._registry.metadata.shards.values()
-            if sum([hi - lo for shard in shards for lo, hi in shard.ranges]) == SLOT_COUNT:
-                return {shard.shard: shard.ranges for shard in shards if shard.ranges}
-        raise Unavailable("some slots have no shard in this node's copy of the cluster metadata")
+            owners = self._registry.owners
+            if sum([hi - lo for ranges in owners.values() for lo, hi in ranges]) == SLOT_COUNT:
+                return owners
+        raise _no_owner_error()
 
     def _feed_of(self, shard: ShardId) -> ShardFeed:
         """Returns the `ShardFeed` that delivers the shard's key changes to this node's watchers, and creates it for the
         first watcher.
         """
         if shard not in self._feeds:
-            ranges = self._registry.metadata.shards[shard].ranges
+            ranges = self._registry.owners[shard]
             self._feeds[shard] = ShardFeed(shard, ranges, self._clock, self.histories, self.fetcher, self._wake)
             self.fetcher.request_commit_push(shard)
         return self._feeds[shard]
@@ -242,9 +252,15 @@ class WatchHub:
         failed. It yields the cost of each step, so that the caller can limit the work.
         """
         result = reply.result
+        if isinstance(result, WrongShard):
+            # The cursors move to the new shards as soon as this node hears of the split. The feed reads no more.
+            feed.is_closed = True
+            return
         for cursor in cursors:
             watcher = cursor.watcher
-            if not isinstance(result, ScanResult):
+            if cursor.is_replaced:
+                pass
+            elif not isinstance(result, ScanResult):
                 self.end(watcher, Unavailable(f"the current revision of shard {feed.shard} cannot be read: {result}"))
             elif cursor.start_max > result.revision:
                 self.end(
@@ -254,6 +270,7 @@ class WatchHub:
                 feed.newest_revision = max(feed.newest_revision, result.revision)
                 if cursor.from_now:
                     cursor.revision = result.revision
+                cursor.is_confirmed = True
                 watcher.unconfirmed -= 1
                 if not watcher.unconfirmed:
                     self._create(watcher)
@@ -277,6 +294,72 @@ class WatchHub:
         feed = self._feeds[cursor.shard]
         feed.joining.append(cursor)
         self._wake(feed)
+
+    # --- Following a split --------------------------------------------------------------------------------------------
+
+    def _on_owners_changed(self) -> None:
+        """Schedules the move of all watchers from the shards that a split has closed to the shards' children."""
+        self.fetcher.forget_closed()
+        for feed in self._feeds.values():
+            if feed.shard not in self._registry.owners:
+                self._queue_work(self._move_watchers(feed))
+
+    def _move_watchers(self, feed: ShardFeed) -> Iterator[int]:
+        """Moves each watcher of a closed shard to the shards that own its slots now. It yields the cost of each, so that
+        the caller can limit the work.
+        """
+        for watcher in list(feed.watchers):
+            for cursor in [each for each in watcher.cursors if each.shard == feed.shard]:
+                spans = self._by_owner(cursor.served_spans())
+                if not spans:
+                    self.end(watcher, _no_owner_error())
+                elif self._cursors + len(spans) - 1 > CURSORS_OVERDRAFT * self._cursors_max:
+                    self.end(watcher, Overloaded("splits have left this node with too many watchers: use another node"))
+                else:
+                    self._replace(cursor, spans)
+            yield WATCHER_COST // 4
+
+    def _by_owner(self, spans: list[RevisionSpan]) -> dict[ShardId, list[RevisionSpan]]:
+        """Returns `spans` divided among the shards that own their slots, or nothing if some slot has no owner."""
+        divided: dict[ShardId, list[RevisionSpan]] = {}
+        for lo, hi, revision in spans:
+            first = lo
+            while first < hi:
+                shard = self._registry.owner(first)
+                if shard < 0:
+                    return {}
+                end = min([hi, *[last for _, last in self._registry.owners[shard] if last > first]])
+                divided.setdefault(shard, []).append((first, end, revision))
+                first = end
+        return divided
+
+    def _replace(self, old: WatchCursor, spans: dict[ShardId, list[RevisionSpan]]) -> None:
+        """Replaces a cursor in a closed shard with one in each shard of `spans`. They take over whatever the old cursor
+        was waiting for: the shard's current revision, the start of the watcher, its sink, or new changes.
+        """
+        watcher, closed = old.watcher, self._detach(old)
+        old.is_replaced = True
+        cursors = [WatchCursor(watcher, shard, part, from_now=old.from_now) for shard, part in spans.items()]
+        watcher.cursors.remove(old)
+        watcher.cursors += cursors
+        self._cursors += len(cursors) - 1
+        if not old.is_confirmed:
+            watcher.unconfirmed += len(cursors) - 1
+        is_paused = old in watcher.paused
+        if is_paused:
+            watcher.paused.remove(old)
+        for cursor in cursors:
+            feed = self._feed_of(cursor.shard)
+            feed.watchers[watcher] = None
+            feed.newest_revision = max(feed.newest_revision, closed.newest_revision)
+            cursor.is_confirmed = old.is_confirmed
+            if not cursor.is_confirmed:
+                feed.unconfirmed[cursor] = None
+                self._read_revision(feed)
+            elif is_paused:
+                watcher.paused.append(cursor)
+            elif not watcher.unconfirmed:
+                self._join(cursor)
 
     # --- Turns and ticks ----------------------------------------------------------------------------------------------
 
@@ -331,10 +414,9 @@ class WatchHub:
                 self.end(watcher, NamespaceNotFound("the namespace was dropped with all its keys, or was replaced"))
                 yield WATCHER_COST
         for feed in list(self._feeds.values()):
-            moved = self._has_moved(feed)
-            if moved or not feed.tick(self._clock.monotonic_ns()):
+            if feed.shard in self._registry.owners and not feed.tick(self._clock.monotonic_ns()):
                 for watcher in list(feed.watchers):
-                    self.end(watcher, _slots_moved_error(feed.shard) if moved else _no_leader_error(feed.shard))
+                    self.end(watcher, _no_leader_error(feed.shard))
                     yield WATCHER_COST
         now_ns = self._clock.monotonic_ns()
         for watcher in [each for each in self.watchers if each.paused or each.progress_ns]:
@@ -348,13 +430,6 @@ class WatchHub:
                     watcher.sink.progressed(watcher.position())
                     yield WATCHER_COST
         self._checking = False
-
-    def _has_moved(self, feed: ShardFeed) -> bool:
-        """Returns whether the watched shard of `feed` is gone, or owns other hash slots than when its first watcher
-        started. Its watchers must then be ended, and resume.
-        """
-        listed = self._registry.metadata.shards.get(feed.shard)
-        return listed is None or listed.ranges != feed.ranges
 
     def _queue_feed(self, feed: ShardFeed) -> None:
         """Queues the delivery of one shard's key changes to its watchers, unless it is queued already."""
@@ -377,11 +452,9 @@ class WatchHub:
         self._ready_queue.schedule_turn()
 
 
-def _slots_moved_error(shard: ShardId) -> Unavailable:
-    """Returns the error for a watcher whose shard now owns other hash slots. It tells the client to resume from its
-    position.
-    """
-    return Unavailable(f"shard {shard} has other slots now: resume from the position", metadata={"shard": str(shard)})
+def _no_owner_error() -> Unavailable:
+    """Returns the error for a watcher of slots for which this node knows no shard."""
+    return Unavailable("some slots have no shard in this node's copy of the cluster metadata")
 
 
 def _no_leader_error(shard: ShardId) -> Unavailable:

@@ -135,9 +135,7 @@ class Watcher:
         """
         if self.unconfirmed:
             return ""
-        spans = [
-            (lo, hi, max(start, cursor.current_revision())) for cursor in self.cursors for lo, hi, start in cursor.spans
-        ]
+        spans = [span for cursor in self.cursors for span in cursor.served_spans()]
         return WatchPosition(self.cluster, spans, self.selection.namespace).encode()
 
 
@@ -156,10 +154,19 @@ class WatchCursor:
         self.revision = min([start for _, _, start in spans])
         """The revision up to which the cursor has been served, unless its cohort is further."""
         self.cohort: CursorCohort | None = None
+        self.is_confirmed = False
+        """Whether the cursor no longer waits for the read of the shard's current revision with which a watch starts."""
+        self.is_replaced = False
+        """Whether a split has closed the shard, and cursors in the new shards have taken over from this one."""
 
     def current_revision(self) -> int:
         """Returns the revision of the shard up to which this cursor's watcher has been sent all changes."""
         return self.revision if self.cohort is None else max(self.revision, self.cohort.revision)
+
+    def served_spans(self) -> list[RevisionSpan]:
+        """Returns the cursor's slot ranges, each with the revision up to which its watcher has been sent all changes."""
+        revision = self.current_revision()
+        return [(lo, hi, max(start, revision)) for lo, hi, start in self.spans]
 
     def after_start(self, events: WatchEvents) -> WatchEvents:
         """Returns `events` without the changes from before this cursor's starting position."""

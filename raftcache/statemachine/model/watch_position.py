@@ -18,7 +18,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 SPANS_PER_RANGE_MAX: Final = 16
 """The most spans that a token may have for one slot range of a shard.
 
-Each merged shard adds one, and each costs time for every event.
+A token has several if it comes from a node that knows of more splits, and each costs time for every event.
 """
 
 _VERSION: Final = 1
@@ -88,6 +88,12 @@ class WatchPosition:
         if len(cut) > SPANS_PER_RANGE_MAX * len(ranges):
             raise bad_position_error("does not fit the shards of this cluster")
         return cut
+
+    def divide_like(self, later: "WatchPosition") -> None:
+        """Divides the slot ranges as in a `later` position of the same watcher, without changing any slot's revision.
+        The later position has more ranges if a shard was split in between.
+        """
+        self.spans = self.within(tuple([(lo, hi) for lo, hi, _ in later.spans]))
 
     def advance(self, slot: int, revision: int) -> None:
         """Records that the watcher has seen all changes up to `revision` in the slot range that contains `slot`."""
