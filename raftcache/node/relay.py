@@ -66,6 +66,10 @@ class Relay:
         """Returns the node that is believed to lead the shard, which may be this one. Raises: `Unavailable` outside a cluster."""
         return self.require_engine().registry.known_leader(shard)
 
+    def is_gone(self, shard: ShardId) -> bool:
+        """Returns whether the shard was removed for good after a split. Raises: `Unavailable` outside a cluster."""
+        return self.require_engine().registry.is_gone(shard)
+
     def invalidate_leader(self, shard: ShardId) -> None:
         """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
         engine = self.require_engine()

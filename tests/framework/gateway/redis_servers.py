@@ -103,6 +103,8 @@ class Wire:
 class RedisServers:
     """An in-process cluster with a `RedisServer` on each node, in simulated time."""
 
+    cluster_class = InProcessCluster
+
     def __init__(
         self,
         count: int = 3,
@@ -116,7 +118,7 @@ class RedisServers:
     ) -> None:
         self.authorizer = authorizer or standalone_authorizer()
         self.limits = limits
-        self.nodes = InProcessCluster(count, init=False, **engine_settings)
+        self.nodes = self.cluster_class(count, init=False, **engine_settings)
         self.settings = replace(settings, database_kind=kind)
         self.by_node: dict[InProcessNode, RedisServer] = {}
         self._timers: list[tuple[InProcessNode, int, Callable[[], None]]] = []

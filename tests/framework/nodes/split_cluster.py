@@ -20,6 +20,11 @@ class SplitCluster(InProcessCluster):
 
     def __init__(self, count: int = 3, **options: object) -> None:
         super().__init__(count, **options)  # type: ignore[arg-type]
+        if options.get("init", True):
+            self.place_leaders()
+
+    def place_leaders(self) -> None:
+        """Makes the first node lead the catalog, and the second one the shard."""
         self.make_leader(self[1], CATALOG)
         self.make_leader(self[2], SHARD)
 

@@ -10,12 +10,15 @@ Rules of this file:
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
   *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
   client gets UNCERTAIN. A blocking command has no such deadline, because its element would be lost.
+- A write in doubt goes to the shard of its session, even after a split has closed that shard. `WrongShard` from its log
+  ends the doubt, and the write then gets a new number in a session with the slot's new owner.
 - A refused write that is not in doubt releases its number, so that it does not block the session's window.
 - A request is sent again only after a refusal without effect, or if its leader has changed or is silent (see
   `attempts`).
 - Overload is reported to the client at once, because retries would add to it.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -33,6 +36,7 @@ from raftcache.errors import (
     SessionWindow,
     StorageFull,
     Unavailable,
+    WrongShard,
 )
 from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
@@ -129,6 +133,8 @@ class Dispatcher:
         """The queues of writes, by shard and by whether their replies are always small (`SlotRequest.small_reply`)."""
         self._nonempty_queues: dict[WriteQueue, None] = {}
         """The write queues in which writes wait, in the order in which they are served."""
+        self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
+        """The shard of each slot, as of the last call of `turn`."""
         self._attempts = AttemptTracker(env, self._on_call_lost)
         self._requests: list[Request] = []
 
@@ -148,6 +154,10 @@ class Dispatcher:
         self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
         self._attempts.begin_turn()
+        owners = self._gateway.routes.slot_owners()
+        if owners is not self._owners:
+            self._owners = owners
+            self._drop_queues_of_closed_shards()
         if self._due:
             due, self._due = self._due, []
             self._route(due)
@@ -171,11 +181,21 @@ class Dispatcher:
             requests, self._requests = self._requests, []
             self._gateway.node.submit(requests, self)
 
+    def _drop_queues_of_closed_shards(self) -> None:
+        """Forgets the write queues and sessions of the shards that a split has closed, and routes the writes that wait
+        there again. Writes in flight keep their session.
+        """
+        for key, queue in list(self._write_queues.items()):
+            if not self._gateway.routes.owns_slots(queue.shard):
+                self._due = list(queue.waiting) + self._due
+                queue.waiting.clear()
+                self._nonempty_queues.pop(queue, None)
+                del self._write_queues[key]
+
     def _route(self, slot_requests: list[SlotRequest]) -> None:
         """Finds the shard and namespace of each request, and sends it. A write that has no sequence number for
         deduplication yet is queued to get one instead.
         """
-        owners = self._gateway.routes.slot_owners()
         name, namespace, admitted_long_ago_ns = "", 0, self._now_ns - RIGHTS_VALID_NS
         for place, slot_request in enumerate(slot_requests):
             if place and slot_request.native_op is None and self._budget.spent():
@@ -199,7 +219,7 @@ class Dispatcher:
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
                 _set_namespace(slot_request, namespace)
-                shard = owners[slot_request.routed_slot]
+                shard = slot_request.shard = self._owners[slot_request.routed_slot]
                 if shard < 0:
                     raise Unavailable(f"this node knows no shard that owns slot {slot_request.routed_slot}")
                 self._prepare(slot_request)
@@ -401,6 +421,8 @@ class Dispatcher:
         )
         attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
         try:
+            if stamp is not None and self._env.relay.is_gone(shard):
+                raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
             message = encode_leader_call(call, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
             self._env.relay.send_to_leader(shard, TOPIC, message, partial(self._on_call_response, attempt), deadline_ns)
         except RaftCacheError as failure:
@@ -458,7 +480,9 @@ class Dispatcher:
         flight.
         """
         if slot_request.session is not None:
-            self._write_queues[slot_request.session.shard, slot_request.small_reply].record_reply_size(size)
+            queue = self._write_queues.get((slot_request.session.shard, slot_request.small_reply))
+            if queue is not None:
+                queue.record_reply_size(size)
 
     def _on_reads_done(self, group: _ReadGroup) -> None:
         """Replies to a group of pipelined reads that were sent as separate operations, once all have their results. If
@@ -512,6 +536,7 @@ class Dispatcher:
                 part.operation = Put(puts.keys[place], puts.values[place], ttl_ms=puts.ttl_ms, namespace=puts.namespace)
                 part.namespace, part.routed_slot, part.begun_ns = merged.namespace, merged.routed_slot, merged.begun_ns
                 part.session, part.sequence, part.size = session, merged.sequence + place, 0
+                part.shard = merged.shard
                 part.small_reply = part.in_doubt = True
             merged.owner.requeue_unmerged(parts)
             merged.owner.on_finished(merged.slot)
@@ -574,13 +599,16 @@ class Dispatcher:
         """
         session, native = slot_request.session, slot_request.operation is not None
         if session is not None:
-            queue = self._write_queues[session.shard, slot_request.small_reply]
-            if isinstance(error, SessionExpired) and queue.session is session:
+            queue = self._write_queues.get((session.shard, slot_request.small_reply))
+            if isinstance(error, SessionExpired) and queue is not None and queue.session is session:
                 queue.session = None
             if isinstance(error, SessionWindow) and not slot_request.small_reply:
-                queue.record_reply_size(self._gateway.kv_limits.session_reply_bytes_max)
+                self._record_reply_size(slot_request, self._gateway.kv_limits.session_reply_bytes_max)
             if not error.definite:
                 slot_request.in_doubt = True
+            elif isinstance(error, WrongShard):
+                # The closed shard has no result under this number, and accepts no write any more.
+                slot_request.in_doubt = False
             elif (native or slot_request.puts is not None) and isinstance(
                 error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)
             ):
@@ -611,8 +639,14 @@ class Dispatcher:
         elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
             # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
+        elif isinstance(error, WrongShard) and self._has_new_owner(slot_request):
+            self.send(slot_request)
         else:
             self._back_off(slot_request)
+
+    def _has_new_owner(self, slot_request: SlotRequest) -> bool:
+        """Returns whether this node knows that a split has moved the request's slot since the request was routed."""
+        return self._gateway.routes.slot_owners()[slot_request.routed_slot] != slot_request.shard
 
     def _back_off(self, slot_request: SlotRequest) -> None:
         """Sends a request again after `RETRY_DELAY_SECONDS`."""

@@ -126,6 +126,8 @@ class SlotRequest:
         self.namespace = 0
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
+        self.shard = ShardId(-1)
+        """The shard that owned `routed_slot` when the request was last routed."""
         self.operation: KeyOperation | DeleteKeys | None = None
         """The native operation that was built from `native_op` or `packed_keys`, or None if the commands are sent to
         the leader as a `LeaderCall`.

@@ -18,6 +18,7 @@ Rules of this file:
   become replies.
 - A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop
   iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
+- A retried call gets `WrongShard` only from the log, because its sender concludes that no attempt has taken effect.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
 
@@ -35,6 +36,7 @@ from raftcache.errors import (
     Overloaded,
     RaftCacheError,
     Unavailable,
+    WrongShard,
 )
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
@@ -388,17 +390,19 @@ class LeaderExecutor:
         """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions.
 
         If several calls were refused and only some may be the cause, they run again one by one. If a retried call is
-        invalid or its database was flushed, its refusal goes through the Raft log: an earlier attempt may have
-        committed, and the session then returns that attempt's result instead.
+        invalid, its database was flushed or a split has closed its shard, its refusal goes through the Raft log: an
+        earlier attempt may have committed, and the session then returns that attempt's result instead.
         """
         batch.discard_run()
         calls = batch.calls()
-        if len(calls) > 1 and error.definite and not isinstance(error, (NotLeader, Unavailable)):
+        if len(calls) > 1 and error.definite and not isinstance(error, (NotLeader, Unavailable, WrongShard)):
             for run in calls:
                 run.alone = True
             batch.postpone_unfinished()
         elif (
-            isinstance(error, (InvalidRequest, NamespaceNotFound)) and calls[0].call.is_retry and not batch.is_refusing
+            isinstance(error, (InvalidRequest, NamespaceNotFound, WrongShard))
+            and calls[0].call.is_retry
+            and not batch.is_refusing
         ):
             self._request(batch, batch.refusal_commit(error))
             return
