@@ -128,7 +128,9 @@ class NotLeader(RaftCacheError):
 
 
 class WrongShard(RaftCacheError):
-    """The shard does not own the key's slot, so the caller's shard map is out of date. Nothing was applied."""
+    """The shard was split, or does not own the key's slot, so the caller's shard map is out of date. Nothing was
+    applied. For a write in a session, that also holds for all earlier attempts with the same sequence number.
+    """
 
     reason = "WRONG_SHARD"
     definite = True

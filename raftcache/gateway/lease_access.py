@@ -13,7 +13,7 @@ the rights on its key or lock and on all attached keys. For everybody else it do
 
 from functools import partial
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NO_USER
@@ -83,6 +83,9 @@ class CheckedLeaseRequest:
                 self._check_write(operation, found)
                 self._gateway.node.submit([self._request], self._sink)
                 return
+            if isinstance(found, WrongShard):
+                # To a write in a session it would say that no attempt took effect, which a read cannot know.
+                raise Unavailable(f"the lease could not be read: {found.message}")
             if isinstance(found, LeaseResult):
                 reply.result = self._visible_part(found)
         except RaftCacheError as refusal:

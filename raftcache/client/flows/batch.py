@@ -238,7 +238,7 @@ class BatchRun:
         if decision is RetryDecision.REFUSED:
             self._settle(item, retry.annotate(failure.error))
             return None
-        item.unknown = item.unknown or (writes and not failure.definite)
+        item.unknown = decision is RetryDecision.RETRY and (item.unknown or (writes and not failure.definite))
         if decision is not RetryDecision.RETRY and item.ticket is not None:
             session = item.ticket.session
             self._release_ticket(item)

@@ -7,6 +7,8 @@ Rules of this file:
 - once the outcome of an attempt is `unknown`, the failure of a later attempt does not prove that the earlier one had no
   effect. Only a real response settles it. The exception is an error of the state machine itself, such as
   INVALID_REQUEST: the session saves that response, so it is also the earlier attempt's;
+- WRONG_SHARD settles it too. It comes from the session's shard, which has found no saved response and will never apply
+  the write. So the write begins again, in a session of the shard that owns its slot now;
 - a write is not sent again merely because it is slow. Its attempt gets all the remaining time, and ends early only if
   the connection falls silent or the leader changes (`leader_check`);
 - the backoff grows from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The
@@ -84,7 +86,7 @@ class RetryDecision(Enum):
     RETRY = auto()
     """Send the operation again, unchanged."""
     REROUTE = auto()
-    """Send the operation to the shard that owns its slot now, in that shard's session."""
+    """Send the operation to the shard that owns its slot now, in that shard's session. No attempt has had an effect."""
     REOPEN_SESSION = auto()
     """Send the operation again in a new session, because the old one has expired."""
     REFUSED = auto()
@@ -100,15 +102,12 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
     attempt may have been applied.
     """
     reason = failure.error.reason
+    if reason == WrongShard.reason and failure.definite:
+        return RetryDecision.REROUTE
     if not writes:
-        if reason == WrongShard.reason:
-            return RetryDecision.REROUTE
         return RetryDecision.RETRY if failure.retryable else RetryDecision.REFUSED
     if not failure.definite:
         return RetryDecision.RETRY if stamped and failure.retryable else RetryDecision.AMBIGUOUS
-    if reason == WrongShard.reason:
-        # The slot may have moved after the earlier attempt was applied.
-        return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REROUTE
     if reason == SessionExpired.reason and stamped:
         # The session may have expired after the earlier attempt was applied, together with the saved response.
         return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REOPEN_SESSION
@@ -200,7 +199,9 @@ class RetryState:
             shard = failure.error.shard if failure.error.shard is not None else self.shard
             return routes.on_not_leader(shard, endpoint, failure.error.metadata.get("leader_address", ""))
         if reason == WrongShard.reason:
-            routes.needs_refresh = True
+            # Another call may have fetched the newer map already.
+            if routes.lists(failure.error.shard if failure.error.shard is not None else self.shard):
+                routes.on_newer_map(endpoint)
             return True
         if reason == SessionExpired.reason and self._core.options.namespace:
             # The session may be of the wrong shard, because the namespace was created anew, pinned or sharded.

@@ -10,6 +10,8 @@ Rules of this file:
 - an unreachable endpoint is avoided for `AVOID_SECONDS`, unless no other is left. Then one call at a time tries it;
 - an endpoint also counts as unreachable when attempts have timed out on it for `UNRESPONSIVE_SECONDS` with no success
   in between, be it one long attempt or many short ones;
+- a split may change the shard map before it changes the epoch. Of two maps of one epoch, the one with more shards is
+  the newer one;
 - a client that may contact only this machine keeps to its configured endpoints once the cluster names another address;
 - threads need no lock: there are only single reads and writes of dicts, and the slot table is replaced as a whole.
 """
@@ -54,6 +56,14 @@ class SlotTable:
             known = (addresses.get(node, "") for node in route.replica_nodes)
             self.replicas[route.shard] = tuple(address for address in known if address)
 
+    def is_newer_than(self, response: shard_map_pb2.ShardMapResponse) -> bool:
+        """Returns whether this shard map has a later epoch than `response`, or the same epoch and more shards."""
+        return (self.epoch, len(self.replicas)) > (response.epoch, len(response.shards))
+
+    def has_same_shards(self, response: shard_map_pb2.ShardMapResponse) -> bool:
+        """Returns whether the shard map `response` has the same epoch and lists the same shards as this one."""
+        return self.epoch == response.epoch and self.replicas.keys() == {route.shard for route in response.shards}
+
 
 @dataclass(slots=True)
 class LeaderReport:
@@ -89,6 +99,8 @@ class ClientRoutes:
         """The slot of all keys of the client's namespace if that is pinned, and otherwise -1."""
         self.needs_refresh = True
         """Whether the shard map is missing or known to be out of date. The next call that needs it fetches it."""
+        self._map_endpoint = ""
+        """The endpoint that has shown that it has a newer shard map, or empty. The next fetch goes there."""
         self.cluster = ""
         """The id of the cluster, learned at first contact; empty until then. Invariant: once set, it never changes."""
         self.leaders: dict[int, str] = {}
@@ -121,6 +133,24 @@ class ClientRoutes:
         if table is None or slot < 0:
             return NO_SHARD
         return table.slots[self._pinned_slot if of_key and self._pinned_slot >= 0 else slot]
+
+    def lists(self, shard: int) -> bool:
+        """Returns whether the client's shard map lists `shard`. It stops doing so once it shows the shard's split."""
+        table = self.table
+        return table is not None and shard in table.replicas
+
+    def on_newer_map(self, endpoint: str) -> None:
+        """Records that `endpoint` knows of a split that the client's shard map lacks, so that the next call fetches the
+        map from there. Another node may not have heard of the split yet.
+        """
+        self._map_endpoint, self.needs_refresh = endpoint, True
+
+    def endpoint_for_map(self, now_ns: int) -> str:
+        """Returns the address from which to fetch the shard map."""
+        endpoint, self._map_endpoint = self._map_endpoint, ""
+        if endpoint and endpoint not in self._failed_ns:
+            return endpoint
+        return self.endpoint_for(NO_SHARD, stale=False, now_ns=now_ns)
 
     def endpoint_for(self, shard: int, *, stale: bool, now_ns: int) -> str:
         """Returns the address to which a request for `shard` should go. A `stale` read may go to any replica instead of
@@ -181,10 +211,11 @@ class ClientRoutes:
         that the request was a stale read.
         """
         self.on_response(endpoint)
-        hint = header.leader_address
+        hint, table = header.leader_address, self.table
+        if table is not None and header.shard not in table.replicas:
+            self.on_newer_map(endpoint)
         if hint:
             self.leaders[header.shard] = hint
-            table = self.table
             if table is not None and header.epoch > table.epoch:
                 self.needs_refresh = True
         elif not stale:
@@ -233,14 +264,17 @@ class ClientRoutes:
         self._responded.add(endpoint)
         self._failed_ns.pop(endpoint, None)
         self.needs_refresh = False
-        if table is not None and response.epoch < table.epoch:
+        if table is not None and table.is_newer_than(response):
             return
         self._pinned_slot = response.pinned_slot if response.HasField("pinned_slot") else -1
         for route in response.shards:
             if route.leader_address:
                 self.leaders[route.shard] = route.leader_address
-        if table is None or response.epoch > table.epoch:
-            self.table = SlotTable(response)
+        if table is None or not table.has_same_shards(response):
+            self.table = table = SlotTable(response)
+        for shard in list(self.leaders):
+            if shard not in table.replicas:
+                self.leaders.pop(shard, None)
         if self._direct:
             # In gateway mode the nodes' own addresses may be unreachable from here.
             addresses = (node.client_address for node in response.nodes if node.client_address)

@@ -12,12 +12,14 @@ Rules of this file:
   number in flight, and the shard never applies a lower one;
 - a signal handler may raise between any two lines, so that a ticket is never released. After such an interrupt, a
   session whose window is full is replaced instead of waited for. Writes that have its tickets go on using it;
+- the session of a shard that was split is forgotten. Writes that have its tickets go on using it, because only that
+  shard knows whether they took effect;
 - sessions belong to one process. Two processes that numbered their writes in one session would get each other's
   responses.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from threading import RLock
 from typing import NamedTuple
 
@@ -146,8 +148,8 @@ class WriteSessions:
             while sequence < session.next_sequence and sequence not in session.in_flight:
                 sequence += 1
             session.first_unacked = sequence
-            state = self._by_shard[session.shard]
-            if state.waiters and state.session is session:
+            state = self._by_shard.get(session.shard)
+            if state is not None and state.waiters and state.session is session:
                 state.wake(session.free_tickets())
 
     def stop_waiting(self, shard: int, waiter: Waiter) -> None:
@@ -155,7 +157,9 @@ class WriteSessions:
         woken in its place.
         """
         with self._lock:
-            state = self._by_shard[shard]
+            state = self._by_shard.get(shard)
+            if state is None:
+                return
             if waiter in state.waiters:
                 state.waiters.remove(waiter)
             else:
@@ -164,24 +168,33 @@ class WriteSessions:
     def on_opened(self, shard: int, session_id: int) -> None:
         """Stores the session that a caller has opened with `shard`, and wakes the writes that wait for it."""
         with self._lock:
-            state = self._by_shard[shard]
-            state.session = WriteSession(shard, session_id)
-            state.opening = False
-            state.wake(WINDOW)
+            if (state := self._by_shard.get(shard)) is not None:
+                state.session = WriteSession(shard, session_id)
+                state.opening = False
+                state.wake(WINDOW)
 
     def on_open_failed(self, shard: int) -> None:
         """Records that opening a session with `shard` has failed, and wakes one waiting caller to try again."""
         with self._lock:
-            state = self._by_shard[shard]
-            state.opening = False
-            state.wake(1)
+            if (state := self._by_shard.get(shard)) is not None:
+                state.opening = False
+                state.wake(1)
 
     def on_expired(self, session: WriteSession) -> None:
         """Drops a session that its shard no longer knows, so that the next write opens a new one."""
         with self._lock:
-            state = self._by_shard[session.shard]
-            if state.session is session:
+            state = self._by_shard.get(session.shard)
+            if state is not None and state.session is session:
                 state.session = None
+                state.wake(len(state.waiters))
+
+    def keep_only(self, shards: Container[int]) -> None:
+        """Forgets the sessions of all shards but `shards`, which own the slots now, and wakes the writes that wait for
+        the forgotten ones.
+        """
+        with self._lock:
+            for shard in [shard for shard in self._by_shard if shard not in shards]:
+                state = self._by_shard.pop(shard)
                 state.wake(len(state.waiters))
 
     def on_interrupt(self) -> None:

@@ -20,7 +20,7 @@ from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause,
 from raftcache.client.model.errors import ClientClosed, ConditionFailed
 from raftcache.client.model.ops import CLOSE_SESSION, GET, OPEN_SESSION, SHARD_MAP, Operation, UnaryMethod
 from raftcache.client.model.options import check_consistency
-from raftcache.errors import IdentityMismatch, Unavailable
+from raftcache.errors import IdentityMismatch, Unavailable, WrongShard
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 
 T = TypeVar("T")
@@ -124,7 +124,7 @@ def send_with_retries(
                     raise retry.ambiguous_error(failure.error)
                 if decision is RetryDecision.REFUSED:
                     raise retry.annotate(failure.error)
-                unknown = unknown or (writes and not failure.definite)
+                unknown = decision is RetryDecision.RETRY and (unknown or (writes and not failure.definite))
                 if ticket is not None and sessions is not None and decision is not RetryDecision.RETRY:
                     sessions.release(ticket)
                     if decision is RetryDecision.REOPEN_SESSION:
@@ -210,7 +210,8 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     # Other calls use the old map meanwhile, if there is one.
     routes.needs_refresh = routes.table is None
     request = shard_map_pb2.ShardMapRequest(namespace=core.options.namespace)
-    outcome = yield route_attempt(core, retry, SHARD_MAP, request, NO_SHARD, writes=False)
+    retry.endpoint = routes.endpoint_for_map(core.clock.monotonic_ns())
+    outcome = yield make_attempt(core, retry, retry.endpoint, SHARD_MAP, request, ())
     if core.closed:
         raise retry.annotate(ClientClosed("the client was closed meanwhile"))
     if type(outcome) is not CallFailure:
@@ -244,6 +245,8 @@ def apply_shard_map(
     except IdentityMismatch as error:
         routes.needs_refresh = True
         return CallFailure(error, definite=True, retryable=True, unreachable=True)
+    if core.sessions is not None and routes.table is not None:
+        core.sessions.keep_only(routes.table.replicas)
     return None
 
 
@@ -291,6 +294,9 @@ def take_ticket(
         nobody = Unavailable(f"no shard owns slot {slot}, as far as the shard map knows")
         return CallFailure(nobody, definite=True, retryable=True)
     while True:
+        if not core.routes.lists(shard):
+            split = WrongShard(f"shard {shard} was split while the write waited for its session")
+            return CallFailure(split, definite=True, retryable=True)
         found = sessions.take(shard)
         if isinstance(found, Ticket):
             return found
@@ -338,11 +344,12 @@ def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, 
 
 def close_sessions(core: ClientCore, idle: list[WriteSession]) -> Flow[None]:
     """Tells the shards to forget the `idle` sessions that deduplicated this client's writes, when the client is closed.
-    It stops at the first failure, because shards eventually drop such sessions anyway.
+    It stops at the first failure, because shards eventually drop such sessions anyway. A shard that was removed after
+    a split is skipped.
     """
     retry = RetryState(core, CLOSE_SECONDS)
     for session in idle:
         request = kv_pb2.CloseSessionRequest(shard=session.shard, session=session.id)
         outcome = yield route_attempt(core, retry, CLOSE_SESSION, request, session.shard, writes=False)
-        if type(outcome) is CallFailure or retry.remaining() <= 0:
+        if (type(outcome) is CallFailure and outcome.reason != WrongShard.reason) or retry.remaining() <= 0:
             return

@@ -25,10 +25,14 @@ from raftcache.shard.watch.hub import WatchHub
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Command, Failure, PutMany, Result
+from raftcache.statemachine.tables.meta import ShardPhase
+from raftcache.statemachine.tables.sessions import shard_of_session
 from tests.framework.auth import AuthBench
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.fakes.records import MemoryRecords
+from tests.framework.statemachine.split import split_machine
 
 CLUSTER = ClusterId(7_000_000_000_000_000_001)
 THIS_NODE = NodeId(11)
@@ -46,19 +50,9 @@ class MemoryNode:
         self.namespaces = initial_namespaces()
         self.clock = clock or ManualClock(monotonic_ns=1_000_000_000)
         self.limits = limits or KvLimits()
-        self.ranges = split_slots(shards)
-        self.machines: dict[ShardId, StateMachine] = {}
-        for number, pair in enumerate(self.ranges, 1):
-            records = MemoryRecords()
-            StateMachine.create(
-                records,
-                shard=ShardId(number),
-                ranges=(pair,),
-                index=Index(1),
-                term=Term(1),
-                configuration=b"",
-            )
-            self.machines[ShardId(number)] = StateMachine(records, self.limits)
+        self.owners = {ShardId(number): pair for number, pair in enumerate(split_slots(shards), 1)}
+        """The range of slots of each shard in the node's shard map."""
+        self.machines = {shard: self._new_machine(shard, (pair,)) for shard, pair in self.owners.items()}
         self.submitted: list[list[Request]] = []
         """The list of requests of each call to `submit`."""
         self.hold = False
@@ -94,7 +88,17 @@ class MemoryNode:
         error = self.fail(request)
         if error is None and request.deadline_ns <= self.clock.monotonic_ns():
             error = DeadlineExpired("too late")
-        shard = request.shard if request.shard is not None else self.shard_of(request.slot)
+        session_shard = None if request.stamp is None else shard_of_session(request.stamp.session)
+        if request.shard is not None:
+            shard = request.shard
+        elif session_shard is not None and session_shard in self.machines:
+            shard = session_shard
+        else:
+            shard = self.shard_of(request.slot)
+            is_closed = shard not in self.machines or not self.machines[shard].is_open
+            if is_closed and not request.ordered and request.stamp is None:
+                self._update_map()  # A real router keeps the request until it hears of the split.
+                shard = self.shard_of(request.slot)
         machine = self.machines.get(shard)
         if error is None and machine is None:
             error = WrongShard(f"there is no shard {shard}")
@@ -118,7 +122,32 @@ class MemoryNode:
         return Reply(request.token, result, shard, machine.applied_index, age_ms)
 
     def shard_of(self, slot: Slot) -> ShardId:
-        return next(ShardId(number) for number, (lo, hi) in enumerate(self.ranges, 1) if lo <= slot < hi)
+        return next(shard for shard, (lo, hi) in self.owners.items() if lo <= slot < hi)
+
+    # --- Splits -------------------------------------------------------------------------------------------------------
+
+    def split(self, shard: ShardId, at: int, *, map_lags: bool = False) -> None:
+        """Splits `shard` at the slot `at`. With `map_lags`, the node's shard map does not show that until a request
+        that goes by its slot has met the closed shard.
+        """
+        first = ShardId(max(self.machines) + 1)
+        lower, upper = [self._new_machine(ShardId(first + place), (), ShardPhase.FILLING) for place in (0, 1)]
+        split_machine(self.machines[shard], (lower, upper), at)
+        self.machines |= {lower.shard: lower, upper.shard: upper}
+        if not map_lags:
+            self._update_map()
+
+    def _update_map(self) -> None:
+        self.owners = {shard: machine.ranges[0] for shard, machine in self.machines.items() if machine.is_open}
+
+    def _new_machine(
+        self, shard: ShardId, ranges: tuple[tuple[Slot, Slot], ...], phase: ShardPhase = ShardPhase.OPEN
+    ) -> StateMachine:
+        records = MemoryRecords()
+        StateMachine.create(
+            records, shard=shard, ranges=ranges, index=Index(1), term=Term(1), configuration=b"", phase=phase
+        )
+        return StateMachine(records, self.limits)
 
     # --- Routes -------------------------------------------------------------------------------------------------------
 
@@ -132,23 +161,23 @@ class MemoryNode:
             THIS_NODE,
             tuple(
                 ShardRoute(
-                    ShardId(number),
+                    number,
                     (pair,),
                     OTHER_NODE if number in self.led_elsewhere else THIS_NODE,
                     (THIS_NODE, OTHER_NODE),
                 )
-                for number, pair in enumerate(self.ranges, 1)
+                for number, pair in self.owners.items()
             ),
             (NodeRoute(THIS_NODE, "one", "127.0.0.1:11011"), NodeRoute(OTHER_NODE, "two", OTHER_ADDRESS)),
         )
 
     def owns_slots(self, shard: ShardId) -> bool:
-        return 0 < shard <= len(self.ranges)
+        return shard in self.owners
 
     def slot_owners(self) -> Sequence[ShardId]:
-        owners: list[ShardId] = []
-        for number, (lo, hi) in enumerate(self.ranges, 1):
-            owners += [ShardId(number)] * (hi - lo)
+        owners = [ShardId(-1)] * SLOT_COUNT
+        for shard, (lo, hi) in self.owners.items():
+            owners[lo:hi] = [shard] * (hi - lo)
         return owners
 
     def namespace(self, name: str) -> int:

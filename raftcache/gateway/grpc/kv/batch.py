@@ -144,7 +144,7 @@ class BatchRunner:
         self._gateway = gateway
         self._peer = peer
         self._on_complete = on_complete
-        self._sequencer = SlotSequencer()
+        self._sequencer = SlotSequencer(gateway.routes.slot_owners)
         self._stopped = False
         self._queued: deque[_QueuedBatch] = deque()
         self._deferred = False
@@ -286,6 +286,8 @@ class BatchRunner:
         unfinished, unfinished_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
         for reply in replies:
             started: _StartedOperation = reply.token
+            if not on_reply(started.slot, reply):
+                continue
             batch, result, operation = started.batch, started.result, started.operation
             self._request_bytes -= started.request_bytes
             unfinished.request_bytes -= started.request_bytes
@@ -312,7 +314,6 @@ class BatchRunner:
                     batch.serialise_result(started.position, operation, reply, hints)
                 else:
                     fill_result(result, operation, reply, hints)
-            on_reply(started.slot)
             self._count_result(batch, complete)
         self._advance(complete)
 

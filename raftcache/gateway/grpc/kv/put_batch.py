@@ -6,8 +6,9 @@
 Rules of this file:
 - A *simple* put has a key and a value within the limits. Besides, it has at most a session stamp and a fixed TTL that
   all puts share. `try_put_batch` returns None for a batch with anything else, and the general path takes it.
-- Stamped puts take this path if their sequence numbers are consecutive, and no other node is known to lead their shard.
-  Each keeps its own number. If they have no common result, each is retried alone, and the session applies none of them twice.
+- Stamped puts take this path if their sequence numbers are consecutive in a session of their shard, and no other node
+  is known to lead it. Each keeps its own number. If they have no common result, each is retried alone, and the session
+  applies none of them twice.
 - Each put gets the result that it would have got as a single request. A put whose slot has moved is retried as a single
   request, which the node routes.
 """
@@ -41,6 +42,7 @@ from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.limits import all_fit
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slots_in
 from raftcache.statemachine.operations import Failure, Put, PutMany, PutManyResult, WriteResult
+from raftcache.statemachine.tables.sessions import shard_of_session
 from raftcache.v1 import kv_pb2
 
 
@@ -89,7 +91,8 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
     """Returns whether the puts at `positions`, each of which has a session's sequence number for deduplication, can go
     to `shard` as one request under the first one's number. They can if no other node is known to lead the shard, and
-    their numbers are consecutive in one session.
+    their numbers are consecutive in one session of that shard. A session of a shard that was split does not qualify,
+    because only that shard knows which of its writes took effect.
     """
     sessions, sequences, first_unacked = puts.sessions, puts.sequences, puts.first_unacked
     if len(positions) < len(sessions):
@@ -99,6 +102,7 @@ def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positio
     count, sequence, first = len(positions), sequences[0], first_unacked[0]
     return (
         gateway.routes.leader_hint(shard) is None
+        and shard_of_session(sessions[0]) == shard
         and 0 < first <= sequence < 1 << 62
         and sequences == list(range(sequence, sequence + count))
         and sessions.count(sessions[0]) == first_unacked.count(first) == count
@@ -134,6 +138,8 @@ class PutBatch:
         self._remaining = len(puts.keys)
         self._maybe_applied: set[int] = set()
         """The positions of the puts that are being retried although their first attempt may have been applied."""
+        self._sequencer: SlotSequencer | None = None
+        """Keeps the puts that are retried one by one in order per slot. It is None until there are any."""
 
     def requests(self) -> list[Request]:
         """Returns the initial requests for the node: one `PutMany` per shard."""
@@ -171,18 +177,25 @@ class PutBatch:
         """Stores the results of the puts at `positions` from the node's reply. Returns new requests for the puts that
         must be retried one by one.
         """
-        result = reply.result
-        again: list[Request] = []
+        if isinstance(positions, tuple):
+            sequencer = self._sequencer
+            assert sequencer is not None, f"the put at {positions} was retried without a sequencer"
+            if sequencer.on_reply(slot_in(self._namespace, self._puts.keys[positions[0]]), reply):
+                self._store_results(positions, reply)
+            return sequencer.take_ready()
         failure = failure_of(reply)
-        if (
-            failure is not None
-            and self._puts.sessions
-            and not isinstance(positions, tuple)
-            and _needs_single_retries(failure)
-        ):
+        if failure is not None and _needs_single_retries(failure, stamped=bool(self._puts.sessions)):
             if failure.metadata == RETRY_PUTS_SINGLY:
                 self._maybe_applied.update(positions)
             return self._single_requests(positions)
+        return self._store_results(positions, reply)
+
+    def _store_results(self, positions: Sequence[int], reply: Reply) -> list[Request]:
+        """Stores the results that `reply` has for the puts at `positions`. Returns new requests for those puts that the
+        shard has refused, and that may succeed alone.
+        """
+        result, failure = reply.result, failure_of(reply)
+        again: list[Request] = []
         if failure is not None and not self._maybe_applied.isdisjoint(positions):
             failure = _retry_error(failure)
         if failure is not None:
@@ -216,13 +229,13 @@ class PutBatch:
         return []
 
     def _single_requests(self, positions: Sequence[int]) -> list[Request]:
-        """Returns one request for each put at `positions`. Those on the same slot are marked as ordered, so that a
-        retry inside the node cannot reorder them.
+        """Begins to retry each put at `positions` as a request of its own, and returns those that may be submitted
+        now. Puts on the same slot keep their order.
         """
-        order = SlotSequencer()
+        sequencer = self._sequencer = self._sequencer or SlotSequencer(self._gateway.routes.slot_owners)
         for position in positions:
-            order.admit(self._single_request(position))
-        return order.take_ready()
+            sequencer.admit(self._single_request(position))
+        return sequencer.take_ready()
 
     def _single_request(self, position: int) -> Request:
         """Returns a request for the batch's put at `position` alone, to retry it after the combined request of its
@@ -262,18 +275,21 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
     return data
 
 
-def _needs_single_retries(failure: RaftCacheError) -> bool:
+def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
     """Returns whether puts that were sent as one request, and failed together with `failure`, must be retried one by
-    one to learn their results. It is asked only for puts that have a session's sequence numbers, so that no retry
-    applies twice.
+    one to learn their results. `stamped` says that they have a session's sequence numbers, so that no retry applies
+    twice, and that only their client can take them to another shard.
     """
-    return isinstance(failure, (NotLeader, WrongShard)) or failure.metadata == RETRY_PUTS_SINGLY
+    if stamped:
+        return isinstance(failure, NotLeader) or failure.metadata == RETRY_PUTS_SINGLY
+    return isinstance(failure, WrongShard)
 
 
 def _retry_error(failure: RaftCacheError) -> RaftCacheError:
     """Returns the error to report when the retry of a put fails although its first attempt is in the log. It is
-    `OutcomeUnknown`, unless `failure` is already indefinite or would have refused the first attempt too.
+    `OutcomeUnknown`, unless `failure` is already indefinite or proves that the first attempt had no effect either.
     """
-    if not failure.definite or isinstance(failure, (InvalidRequest, SessionWindow, QuotaExceeded, NamespaceNotFound)):
+    proofs = (InvalidRequest, SessionWindow, QuotaExceeded, NamespaceNotFound, WrongShard)
+    if not failure.definite or isinstance(failure, proofs):
         return failure
     return OutcomeUnknown(f"the put may have been applied; its result could not be fetched: {failure.message}")

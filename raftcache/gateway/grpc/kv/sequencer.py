@@ -11,6 +11,11 @@ Rules of this file:
 - The log keeps concurrent writes in order, unless the node retries one of them by itself. So they are marked `ordered`,
   which forbids that. A write that is alone on its slot may still be retried, which hides a change of leaders from the
   caller; writes that arrive meanwhile wait for its reply.
+- Concurrent writes all go to one shard, so that none reaches a new shard while an earlier one waits at the shard that is
+  being split. Those that the closed shard refuses are sent again, in order. The first goes alone, because the node
+  then keeps it until it knows the new shard.
+- A write in a session goes to the session's shard, and only its client can repeat it elsewhere. So it never runs
+  concurrently with a write that has no session.
 
 The order is by slot, not by key, because a transaction has several keys but one slot. With 16,384 slots, unrelated keys
 rarely wait for each other. A pinned namespace has one slot, so all its operations take effect in order, as in one
@@ -18,18 +23,38 @@ Redis.
 """
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
-from raftcache.ids import Slot
-from raftcache.shard.request import Request
+from raftcache.errors import WrongShard
+from raftcache.ids import ShardId, Slot
+from raftcache.shard.request import Reply, Request
+
+_READ: Final = 0
+_WRITE: Final = 1
+_SESSION_WRITE: Final = 2
+
+
+class _BoundWrites:
+    """The concurrent writes on one slot that were all sent to one shard by name."""
+
+    __slots__ = ("is_refused", "requests", "shard")
+
+    def __init__(self, shard: ShardId) -> None:
+        self.shard = shard
+        self.requests: dict[object, Request] = {}
+        """The writes that are in flight or were refused with `WrongShard`, by token, in order of arrival."""
+        self.is_refused = False
+        """Whether the shard has refused one of the writes because a split has closed it."""
 
 
 @dataclass(slots=True)
 class _SlotQueue:
     """The requests of one stream on one slot: how many are in flight, and those that wait for them."""
 
-    writes: bool
-    """Whether the requests in flight are writes. If not, they are reads."""
+    kind: int
+    """What the requests in flight are: `_READ`, `_WRITE` or `_SESSION_WRITE`."""
     in_flight: int
     """The number of requests that were released to the node and have no reply yet. Invariant: it is at least 1."""
     unordered_write: Request | None
@@ -40,6 +65,8 @@ class _SlotQueue:
     """
     waiting: deque[Request] = field(default_factory=deque)
     """The requests that wait for those in flight, in order of arrival."""
+    bound: _BoundWrites | None = None
+    """The writes in flight and their shard, if they are marked `ordered` and have no session. Otherwise None."""
 
 
 class SlotSequencer:
@@ -47,60 +74,80 @@ class SlotSequencer:
     order of arrival.
     """
 
-    __slots__ = ("_queues", "_ready", "_round")
+    __slots__ = ("_queues", "_ready", "_round", "_slot_owners")
 
-    def __init__(self) -> None:
+    def __init__(self, slot_owners: Callable[[], Sequence[ShardId]]) -> None:
+        """Creates a sequencer without requests. `slot_owners` returns the shard that owns each slot, or -1."""
+        self._slot_owners = slot_owners
         self._queues: dict[Slot, _SlotQueue] = {}
         self._ready: list[Request] = []
         self._round = 0
 
     def admit(self, request: Request) -> None:
-        """Accepts the next request. It becomes ready at once, unless it could overtake an earlier request on its
-        slot.
+        """Accepts the next request, whose token must be unique. It becomes ready at once, unless it could overtake an
+        earlier request on its slot.
         """
-        writes = request.operation.writes()
+        kind = _kind_of(request)
         queue = self._queues.get(request.slot)
         if queue is None:
-            self._queues[request.slot] = _SlotQueue(writes, 1, request if writes else None, self._round)
+            self._queues[request.slot] = _SlotQueue(kind, 1, None if kind == _READ else request, self._round)
             self._ready.append(request)
             return
         unordered_submitted = queue.unordered_write is not None and queue.round != self._round
-        if queue.waiting or queue.writes != writes or unordered_submitted:
+        shard_is_closed = queue.bound is not None and queue.bound.is_refused
+        if queue.waiting or queue.kind != kind or unordered_submitted or shard_is_closed:
             queue.waiting.append(request)
-            return
-        if writes:
-            if queue.unordered_write is not None:
-                # The node does not have it yet, so it can still be marked as ordered.
-                queue.unordered_write.ordered = True
-                queue.unordered_write = None
-            request.ordered = True
-        queue.in_flight += 1
-        self._ready.append(request)
+        else:
+            self._join(queue, request)
 
-    def on_reply(self, slot: Slot) -> None:
-        """Records that one request on `slot` has its reply. If it was the last in flight, the next waiting reads or
-        writes become ready.
+    def on_reply(self, slot: Slot, reply: Reply) -> bool:
+        """Records the reply to one request on `slot`. If that was the last in flight, the next reads or writes become
+        ready.
+
+        Returns whether the reply is final. If not, a split has moved the slot, and the write will become ready again.
         """
         queue = self._queues[slot]
         queue.in_flight -= 1
         assert queue.in_flight >= 0, f"slot {slot} has {queue.in_flight} requests in flight"
-        if queue.in_flight:
-            return
+        bound, is_final = queue.bound, True
+        if bound is not None:
+            if isinstance(reply.result, WrongShard):
+                bound.is_refused, is_final = True, False
+            else:
+                del bound.requests[reply.token]
+        if not queue.in_flight:
+            self._release_next(slot, queue)
+        return is_final
+
+    def _release_next(self, slot: Slot, queue: _SlotQueue) -> None:
+        """Makes the next requests on `slot` ready, now that none is in flight. Writes that a closed shard has refused
+        come before those that wait.
+        """
+        refused = [] if queue.bound is None else [_new_attempt(each) for each in queue.bound.requests.values()]
+        queue.waiting.extendleft(reversed(refused))
         if not queue.waiting:
             del self._queues[slot]
             return
         first = queue.waiting.popleft()
-        writes = first.operation.writes()
-        queue.writes, queue.in_flight, queue.round = writes, 1, self._round
-        queue.unordered_write = first if writes else None
+        queue.kind, queue.in_flight, queue.round, queue.bound = _kind_of(first), 1, self._round, None
+        queue.unordered_write = None if queue.kind == _READ else first
         self._ready.append(first)
-        while queue.waiting and queue.waiting[0].operation.writes() == writes:
-            request = queue.waiting.popleft()
-            if writes:
-                first.ordered = request.ordered = True
+        while queue.waiting and not refused and _kind_of(queue.waiting[0]) == queue.kind:
+            self._join(queue, queue.waiting.popleft())
+
+    def _join(self, queue: _SlotQueue, request: Request) -> None:
+        """Makes `request` ready, to run concurrently with the requests of its kind that `queue` has in flight."""
+        if queue.kind != _READ:
+            first = queue.unordered_write
+            if first is not None:
+                # The node does not have it yet, so it can still be marked as ordered.
                 queue.unordered_write = None
-            queue.in_flight += 1
-            self._ready.append(request)
+                if queue.kind == _WRITE and (owner := self._slot_owners()[request.slot]) >= 0:
+                    queue.bound = _BoundWrites(owner)
+                _mark_ordered(first, queue.bound)
+            _mark_ordered(request, queue.bound)
+        queue.in_flight += 1
+        self._ready.append(request)
 
     def take_ready(self) -> list[Request]:
         """Removes and returns the requests that may be submitted to the node now, in order."""
@@ -113,3 +160,23 @@ class SlotSequencer:
         self._ready = []
         for queue in self._queues.values():
             queue.waiting.clear()
+
+
+def _kind_of(request: Request) -> int:
+    """Returns whether the request is a `_READ`, a `_WRITE` without a session, or a `_SESSION_WRITE`."""
+    if not request.operation.writes():
+        return _READ
+    return _WRITE if request.stamp is None else _SESSION_WRITE
+
+
+def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
+    """Forbids the node to retry `write`. If `bound` is given, the write joins those writes and goes to their shard."""
+    write.ordered = True
+    if bound is not None:
+        write.shard = bound.shard
+        bound.requests[write.token] = write
+
+
+def _new_attempt(refused: Request) -> Request:
+    """Returns a request that repeats the `refused` write, which has no session, at the shard that owns its slot."""
+    return Request(refused.token, refused.operation, refused.slot, refused.deadline_ns, traceparent=refused.traceparent)

@@ -10,6 +10,7 @@ import pytest
 from raftcache.auth.login import Login
 from raftcache.auth.roles import Access
 from raftcache.catalog.namespaces import NamespaceList
+from raftcache.errors import WrongShard
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
@@ -350,3 +351,10 @@ def test_nobody_fences_out_the_holder_of_a_foreign_lock(world: World) -> None:
     own = {"key": b"a:{t}", "guard": {"lock": b"a:lock", "token": held.token}}
     world.ada.ok("Put", **own)
     assert "FENCED" == world.ada.outcome("Put", **own, namespace="other")
+
+
+def test_refused_lookup_of_a_lease_proves_nothing_about_the_write(world: World) -> None:
+    """WRONG_SHARD for the read that checks the rights is not passed on, since an earlier attempt may have been applied."""
+    lease, session = world.ada.grant(b"a:k"), world.ada.open_session()
+    world.node.fail = lambda _: WrongShard("split")
+    assert "UNAVAILABLE" == world.ada.outcome("RevokeLease", lease=lease, stamp=stamp(session))

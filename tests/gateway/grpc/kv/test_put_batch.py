@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from raftcache.errors import DeadlineExpired, NotLeader
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Put, PutMany
+from raftcache.statemachine.operations import PutMany
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import OTHER_ADDRESS, MemoryNode
@@ -111,35 +111,6 @@ def test_an_error_of_a_shard_is_the_error_of_each_of_its_puts() -> None:
             assert result.put.succeeded
 
 
-def test_puts_to_a_moved_slot_are_retried_individually() -> None:
-    """The slot's new shard applies the puts after the others, and keeps the order of those that share a key."""
-    node = MemoryNode(shards=2)
-    caller = Caller(node)
-    moved = slot_of(b"k")
-    old = node.shard_of(moved)
-    new = ShardId(3 - old)
-    node.machines[old]._keys.owned = _without(node.machines[old]._keys.owned, moved)
-    node.machines[new]._keys.owned = b"\1" * 16384
-    node.shard_of = lambda slot: new if slot == moved else old  # type: ignore[method-assign]
-    owners = [old] * 16384
-    node.slot_owners = lambda: owners  # type: ignore[method-assign]
-    stays = [key for key in (b"k%d" % number for number in range(99)) if node.machines[old]._keys.owned[slot_of(key)]][
-        :3
-    ]
-    results = caller.batch(
-        put_item(stays[0], b"1"), put_item(b"k", b"1"), put_item(stays[1], b"1"), put_item(b"k", b"2")
-    )
-    assert [old, new, old, new] == [result.put.header.shard for result in results]
-    assert all(result.put.succeeded for result in results)
-    assert [1, 1, 2, 2] == [result.put.header.revision for result in results]
-    assert [PutMany, Put, Put] == [type(request.operation) for request in node.requests]
-    assert b"2" == caller.get(b"k").entry.value
-
-
-def _without(owned: bytes, slot: int) -> bytes:
-    return owned[:slot] + b"\0" + owned[slot + 1 :]
-
-
 def stamped(session: int, first: int, *keys: bytes) -> list[kv_pb2.Operation]:
     """Puts under the numbers from `first` on, none of which is acknowledged."""
     items = [put_item(key, b"v") for key in keys]
@@ -235,6 +206,6 @@ def test_put_that_may_be_applied_is_not_called_refused() -> None:
 def test_expired_session_refuses_all_puts_definitely() -> None:
     """All puts of an unknown session get a definite error, so the client may resend them in a new session."""
     caller = Caller(MemoryNode())
-    results = caller.batch(*stamped(77, 1, b"{a}1", b"{a}2"))
+    results = caller.batch(*stamped(opened(caller, b"{a}") + (1 << 20), 1, b"{a}1", b"{a}2"))
     assert {("SESSION_EXPIRED", True)} == {(result.error.reason, result.error.definite) for result in results}
-    assert 1 == len(caller.node.requests)
+    assert took_the_fast_path(caller)

@@ -120,7 +120,7 @@ def test_one_shard_that_fails_fails_the_page() -> None:
 def test_before_init_a_scan_is_refused() -> None:
     """A node that knows no shards yet refuses a scan and says why."""
     node = MemoryNode(shards=1)
-    node.ranges = []
+    node.owners = {}
     assert "UNAVAILABLE" == Caller(node).refused("Scan", kv_pb2.ScanRequest())
 
 

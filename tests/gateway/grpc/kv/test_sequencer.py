@@ -4,11 +4,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
-from raftcache.ids import Slot
-from raftcache.shard.request import Request
-from raftcache.statemachine.operations import Get, Put
+from raftcache.ids import Revision, ShardId, Slot
+from raftcache.shard.request import Reply, Request
+from raftcache.statemachine.operations import Get, Put, WriteResult
 
 A, B = Slot(1), Slot(2)
+DONE = Reply(None, WriteResult(Revision(1)))
 
 
 def write(slot: Slot = A, token: object = None) -> Request:
@@ -21,7 +22,7 @@ def read(slot: Slot = A, token: object = None) -> Request:
 
 def test_slots_do_not_wait_for_each_other() -> None:
     """Requests for different slots are released at once, and the node may retry them."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     first, second = write(A), read(B)
     order.admit(first)
     order.admit(second)
@@ -31,33 +32,33 @@ def test_slots_do_not_wait_for_each_other() -> None:
 
 def test_a_read_waits_for_the_write_before_it() -> None:
     """A read of a slot is released only when the writes before it have their responses."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     before, after = write(), read()
     order.admit(before)
     order.admit(after)
     assert order.take_ready() == [before]
-    order.on_reply(A)
+    order.on_reply(A, DONE)
     assert order.take_ready() == [after]
 
 
 def test_a_write_waits_for_the_reads_before_it() -> None:
     """A write is released when the last read before it has its response."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     reads = [read(), read()]
     for request in reads:
         order.admit(request)
     last = write()
     order.admit(last)
     assert order.take_ready() == reads
-    order.on_reply(A)
+    order.on_reply(A, DONE)
     assert order.take_ready() == []
-    order.on_reply(A)
+    order.on_reply(A, DONE)
     assert order.take_ready() == [last]
 
 
 def test_concurrent_writes_are_released_together_and_in_order() -> None:
     """Writes to one slot in one event-loop iteration are released together, and the node may not retry them."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     writes = [write(), write(), write()]
     for request in writes:
         order.admit(request)
@@ -67,7 +68,7 @@ def test_concurrent_writes_are_released_together_and_in_order() -> None:
 
 def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     """A write that is alone in flight may be retried, so later writes wait for it and are then released together."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     lone = write()
     order.admit(lone)
     assert order.take_ready() == [lone]
@@ -75,7 +76,7 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     for request in later:
         order.admit(request)
     assert order.take_ready() == []
-    order.on_reply(A)
+    order.on_reply(A, DONE)
     assert order.take_ready() == later
     assert [False, True, True] == [request.ordered for request in (lone, *later)]
     joining = write()
@@ -85,12 +86,12 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
 
 def test_nothing_is_released_after_the_stream_ends() -> None:
     """Requests that were waiting when the stream ended are dropped."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     order.admit(write())
     order.admit(read())
     order.take_ready()
     order.drop_waiting()
-    order.on_reply(A)
+    order.on_reply(A, DONE)
     assert order.take_ready() == []
 
 
@@ -106,7 +107,7 @@ def test_nothing_is_released_after_the_stream_ends() -> None:
 )
 def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, int, bool]]) -> None:
     """Under any schedule a slot's requests leave in order, reads never overlap writes, and a retryable write is alone."""
-    order = SlotSequencer()
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
     in_flight: list[tuple[Request, bool]] = []
     admitted: dict[Slot, list[int]] = {}
     handed: dict[Slot, list[int]] = {}
@@ -125,7 +126,7 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
 
     def respond(position: int) -> None:
         request, _ = in_flight.pop(position % len(in_flight))
-        order.on_reply(request.slot)
+        order.on_reply(request.slot, Reply(request.token, DONE.result))
 
     for what, argument, writes in steps:
         if what == "admit":
