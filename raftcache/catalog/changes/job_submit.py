@@ -211,7 +211,7 @@ def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> Cluste
     leaderless = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)
-        if not any(metadata.is_active(voter.node) for voter in shard.voters())
+        if shard.voters() and not any(metadata.is_active(voter.node) for voter in shard.voters())
     ]
     if leaderless:
         raise PreconditionFailed(f"no active node would be left to lead {format_shards(leaderless)}")

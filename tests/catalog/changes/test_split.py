@@ -1,0 +1,160 @@
+"""The job that splits a shard, as the cluster metadata records it: when it begins, where the new shards go, and how it
+ends.
+"""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from raftcache.catalog.changes.disk_space import SpaceUsage
+from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
+from raftcache.catalog.changes.job_submit import cancel_job, submit_job
+from raftcache.catalog.changes.split import RETRIES_MAX, with_split_aborted, with_split_finished
+from raftcache.catalog.jobs import (
+    OPERATOR,
+    DecommissionSpec,
+    DrainSpec,
+    JobSpec,
+    JobState,
+    ReplicaChangeSpec,
+    SplitSpec,
+)
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_node, with_setting
+from raftcache.catalog.shard_change import ClosedShard, Split
+from raftcache.errors import PreconditionFailed
+from raftcache.ids import SHARD_ID_MAX, ClusterId, NodeId, ShardId, Slot
+
+PARENT, JOB = ShardId(1), 1
+SPLIT = SplitSpec(PARENT, Slot(100))
+
+
+def cluster(*, joined: int = 0, shards: int = 1, zones: str = "") -> ClusterMetadata:
+    """Returns a cluster of three nodes that `joined` more have joined. `zones` has each node's zone as a letter."""
+    nodes = [NodeMetadata(NodeId(n), f"n{n}", "", "", "", zone=zones[n - 1 : n]) for n in range(1, 4 + joined)]
+    metadata = initial_metadata(ClusterId(7), nodes[:3], shards)
+    for node in nodes[3:]:
+        metadata = with_node(metadata, node)
+    return metadata
+
+
+def submit(metadata: ClusterMetadata, spec: JobSpec = SPLIT) -> ClusterMetadata:
+    return submit_job(metadata, spec, OPERATOR, 1)
+
+
+def step(metadata: ClusterMetadata, *, down: int = 0, **conditions: object) -> ClusterMetadata:
+    """Advances the jobs while all nodes but `down` are up."""
+    return advance_jobs(metadata, NodeConditions(2, set(metadata.nodes) - {down}, **conditions))  # type: ignore[arg-type]
+
+
+def split_of(metadata: ClusterMetadata) -> Split:
+    change = metadata.shards[PARENT].change
+    assert isinstance(change, Split), change
+    return change
+
+
+def abort(metadata: ClusterMetadata, *, first_child: int = 0, may_retry: bool = True) -> ClusterMetadata:
+    first = ShardId(first_child or split_of(metadata).first_child)
+    return with_split_aborted(metadata, parent=PARENT, first_child=first, why="why", may_retry=may_retry, now_ms=3)
+
+
+def finish(metadata: ClusterMetadata, *, first_child: int = 0) -> ClusterMetadata:
+    first = ShardId(first_child or split_of(metadata).first_child)
+    return with_split_finished(metadata, parent=PARENT, first_child=first, now_ms=3)
+
+
+def nodes_of_children(metadata: ClusterMetadata) -> list[list[NodeId]]:
+    return [[placed.node for placed in metadata.shards[child].replicas] for child in split_of(metadata).children]
+
+
+def test_children_go_to_new_nodes_in_different_zones() -> None:
+    """The new shards use the nodes with the fewest replicas, have a replica in each zone, and different leaders."""
+    metadata = step(submit(cluster(joined=3, shards=2, zones="abcabc")))
+    placement = nodes_of_children(metadata)
+    assert [["a", "b", "c"]] * 2 == [sorted(metadata.nodes[node].zone for node in nodes) for nodes in placement]
+    assert {4, 5, 6} == set(placement[0])
+    leaders = Counter(shard.replicas[0].node for shard in metadata.shards.values() if shard.shard > PARENT)
+    assert {1} == set(leaders.values())
+
+
+def test_children_stay_where_an_operator_has_placed_the_parent() -> None:
+    """With balancing off, the new shards are on the nodes of the old one."""
+    metadata = step(submit(with_setting(cluster(joined=3, shards=2), "balance", "off")))
+    assert [{1, 2, 3}] * 2 == [set(nodes) for nodes in nodes_of_children(metadata)]
+
+
+@pytest.mark.parametrize(
+    ("conditions", "note"),
+    [
+        ({"down": 2}, "node n2 to respond"),
+        ({"full": {3}}, "node n3 to have free space"),
+        ({"space": SpaceUsage({NodeId(1): 10}, {PARENT: 10})}, "with space for a copy"),
+    ],
+)
+def test_split_waits_without_blocking_its_shard(conditions: dict[str, object], note: str) -> None:
+    """While a node of the shard is down or lacks space, the job stays queued and the shard has no change."""
+    metadata = step(submit(cluster()), **conditions)  # type: ignore[arg-type]
+    assert (JobState.QUEUED, True) == (metadata.jobs[JOB].state, note in metadata.jobs[JOB].note)
+    assert None is metadata.shards[PARENT].change
+
+
+def test_node_takes_part_in_one_split_at_a_time() -> None:
+    """A second split on the same nodes waits for the first, and the same shard cannot get a second job."""
+    metadata = step(submit(submit(cluster(shards=2)), SplitSpec(ShardId(2), Slot(9000))))
+    assert [JobState.RUNNING, JobState.QUEUED] == [job.state for job in metadata.open_jobs()]
+    with pytest.raises(PreconditionFailed, match="being split already"):
+        submit(metadata, SplitSpec(PARENT, Slot(101)))
+    assert JobState.RUNNING is step(finish(metadata)).jobs[2].state
+
+
+def test_lost_node_ends_the_attempt_through_the_leader() -> None:
+    """If a node is gone, the split is only marked as cancelled. The children stay until the leader has aborted it."""
+    running = step(submit(cluster()))
+    assert not split_of(step(running, down=3)).cancelled
+    marked = step(running, down=3, gone={3})
+    assert (True, running.shards.keys()) == (split_of(marked).cancelled, marked.shards.keys())
+    assert JobState.QUEUED is abort(marked).jobs[JOB].state
+
+
+def test_job_begins_again_a_limited_number_of_times() -> None:
+    """Each attempt has new shard ids, late reports of earlier attempts change nothing, and at last the job fails."""
+    metadata = submit(cluster())
+    for attempt in range(RETRIES_MAX + 1):
+        metadata = step(metadata)
+        assert 2 + 2 * attempt == split_of(metadata).first_child
+        if attempt:
+            assert metadata is abort(metadata, first_child=2) is finish(metadata, first_child=2)
+        metadata = abort(metadata)
+    assert (JobState.FAILED, {0, 1}) == (metadata.jobs[JOB].state, set(metadata.shards))
+
+
+def test_cancelled_job_does_not_begin_again() -> None:
+    """A job that an operator has cancelled ends when its attempt is aborted."""
+    cancelling = step(cancel_job(step(submit(cluster())), JOB, 2))
+    assert JobState.CANCELLING is cancelling.jobs[JOB].state
+    assert JobState.CANCELLED is abort(cancelling).jobs[JOB].state
+
+
+def test_closed_shard_ends_its_queued_jobs_and_is_only_removed() -> None:
+    """A move that has waited for the split is cancelled, and a decommission moves no replica of the closed shard."""
+    running = step(submit(with_setting(cluster(joined=1), "jobs.moves-max", "0")))
+    waiting = submit(
+        with_setting(cluster(joined=1), "jobs.moves-max", "0"), ReplicaChangeSpec(PARENT, "move", NodeId(1), NodeId(4))
+    )
+    closed = finish(running).with_job(replace(waiting.jobs[JOB], id=50))
+    assert JobState.CANCELLED is step(closed).jobs[50].state
+    leaving = step(submit(with_setting(finish(running), "jobs.moves-max", "8"), DecommissionSpec((NodeId(1),))))
+    assert isinstance(leaving.shards[PARENT].change, ClosedShard)
+    assert {0, 2, 3} == set(step(leaving, retention_over={PARENT, 2}).shards)
+
+
+def test_node_is_drained_while_new_shards_start() -> None:
+    """New shards that have no voters yet do not make the cluster refuse a drain."""
+    assert 2 == len(submit(step(submit(cluster())), DrainSpec((NodeId(1),))).open_jobs())
+
+
+def test_shard_ids_never_outgrow_session_ids() -> None:
+    """The last split gets the highest id that a session id can hold, and the next one is refused."""
+    assert SHARD_ID_MAX == split_of(step(submit(replace(cluster(), next_shard=SHARD_ID_MAX - 1)))).children[1]
+    with pytest.raises(PreconditionFailed, match="used up its shard ids"):
+        submit(replace(cluster(), next_shard=SHARD_ID_MAX))
