@@ -52,7 +52,7 @@ class NemesisContext:
 
     async def leader(self) -> Node:
         """The leader of a shard at random; a node at random where there is none."""
-        shard = self.random.randint(0, self.cluster.shards)
+        shard = self.random.choice(await self.cluster.serving_shards())
         return await self.cluster.leader(shard) or self.random.choice(self.nodes)
 
     def between(self, lo: float, hi: float) -> float:

@@ -395,7 +395,7 @@ async def compare_replicas(cluster: Cluster) -> Verdict:
                     where = f"shard {state['shard']}, index {state['applied']}"
                     return Verdict("violation", "replicas", f"two replicas differ at one index: {where}: {both}")
             said = f"indexes {sorted(at)} of {len(states)} replicas"
-            if len(at) == cluster.shards + 1:
+            if len(at) == len({shard for shard, _ in at}) > cluster.shards:
                 return Verdict(
                     "ok", "replicas", f"all {len(states)} replicas are equal", facts={"replicas": len(states)}
                 )

@@ -11,6 +11,7 @@
 - `shortage`: a leader that lacks disk space, disk speed or memory.
 - `damage`: corrupted files, and old or empty data directories.
 - `membership`: nodes that join and leave, and leader transfers.
+- `splits`: shards that are split, also amid crashes, partitions and cancels.
 - `operations`: crashes and partitions during healing, decommissioning and upgrades.
 """
 
@@ -25,6 +26,7 @@ from faults.nemeses import (
     partitions,
     points,
     shortage,
+    splits,
     timing,
 )
 from faults.nemeses.nemesis import NEMESES, Nemesis
@@ -42,5 +44,6 @@ __all__ = [
     "partitions",
     "points",
     "shortage",
+    "splits",
     "timing",
 ]

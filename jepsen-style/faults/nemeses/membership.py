@@ -20,7 +20,7 @@ async def grow_shrink(context: NemesisContext) -> AsyncIterator[str]:
     added = await cluster.add_node()
     await added.start()
     new_id = await cluster.join(added)
-    for shard in range(cluster.shards + 1):
+    for shard in await cluster.serving_shards():
         await cluster.change(shard, "ADD", new_id)
         context.counts["membership changes"] += 1
     try:
@@ -29,7 +29,7 @@ async def grow_shrink(context: NemesisContext) -> AsyncIterator[str]:
         leaving = context.random.choice(context.nodes)
         node_id = (await cluster.ids())[leaving.name]
         held = await cluster.shards_on(node_id)
-        for shard in range(cluster.shards + 1):
+        for shard in await cluster.serving_shards():
             # Each shard ends with as many replicas as it began with.
             await cluster.change(shard, "REMOVE", node_id if shard in held else new_id)
             context.counts["membership changes"] += 1
@@ -126,7 +126,7 @@ async def transfer_storm(context: NemesisContext) -> AsyncIterator[str]:
     async def storm() -> None:
         while True:
             node = context.random.choice(context.nodes)
-            shard = context.random.randint(0, cluster.shards)
+            shard = context.random.choice(await cluster.serving_shards())
             if node.up:
                 try:
                     request = admin_pb2.TransferLeaderRequest(shard=shard)

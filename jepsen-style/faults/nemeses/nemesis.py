@@ -43,7 +43,7 @@ class Nemesis:
     settings: Mapping[str, object]
     """Node settings that override those that the seed draws."""
     group: str
-    """`process`, `network` or `time`. Two of one group never run at once: they would undo each other's work."""
+    """`process`, `network`, `time` or `split`. Two of one group never run at once: they would undo each other's work."""
 
 
 _GROUPS = {
@@ -55,6 +55,7 @@ _GROUPS = {
     "shortage": "process",
     "timing": "time",
     "membership": "time",
+    "splits": "split",
 }
 """The group of each module's nemeses. Modules that are not listed belong to the group `network`."""
 

@@ -42,9 +42,9 @@ async def heal(context: NemesisContext) -> AsyncIterator[str]:
     added = await cluster.add_node()
     await added.start()
     ids[added.name] = await cluster.join(added)
-    await _random_fault(context, context.nodes)
+    await random_fault(context, context.nodes)
 
-    _crash(context, victim)
+    crash(context, victim)
     emptied = cluster.until(partial(_holds_nothing, ids[victim.name]), f"the replicas of {victim.name} to be rebuilt")
     await _amid_faults(context, emptied, [*others, added])
     context.counts["healed nodes"] += 1
@@ -102,11 +102,11 @@ async def _rolling_restart(context: NemesisContext, *words: str, upgraded: bool 
             restarted.add(node.name)
             if context.random.random() < 0.6:
                 await node.stop()
-            _crash(context, node)
+            crash(context, node)
             node.upgraded = upgraded
             await node.start()
             if context.random.random() < 0.4:
-                await _random_fault(context, context.nodes, ORDINARY_POINTS)
+                await random_fault(context, context.nodes, ORDINARY_POINTS)
     context.counts["rolling restarts"] += 1
 
 
@@ -117,20 +117,22 @@ async def _amid_faults(context: NemesisContext, work: Coroutine[None, None, None
             working = tasks.create_task(work, name="operation")
             for _ in range(3):
                 if not working.done():
-                    await _random_fault(context, nodes)
+                    await random_fault(context, nodes)
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
 
 
-async def _random_fault(context: NemesisContext, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
+async def random_fault(
+    context: NemesisContext, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS, *, seconds_max: float = 5.0
+) -> None:
     """Isolates or crashes one of the nodes, perhaps at one of the failpoints, and heals it. Half of the time it is the
-    catalog's leader.
+    catalog's leader. Without a failpoint, the fault comes within `seconds_max`.
     """
     leader = await context.cluster.leader(0)
     victim = leader if leader in nodes and context.random.random() < 0.5 else context.random.choice(nodes)
     assert victim is not None
     how = context.random.choice(("partition", "crash", "failpoint"))
-    seconds = context.between(0.0, 5.0)
+    seconds = context.between(0.0, seconds_max)
     if how == "failpoint":
         seconds = FAILPOINT_SECONDS
         # Several, because sender, receiver and other members pass different ones.
@@ -141,13 +143,13 @@ async def _random_fault(context: NemesisContext, nodes: list[Node], points: tupl
         context.network.separate([victim.name], [name for name in context.names if name != victim.name])
         context.counts["partitions"] += 1
     else:
-        _crash(context, victim)
+        crash(context, victim)
     await asyncio.sleep(context.between(0.2, 3.0))
     await context.network.heal()
     await victim.start()
 
 
-def _crash(context: NemesisContext, node: Node) -> None:
+def crash(context: NemesisContext, node: Node) -> None:
     """Kills a node with SIGKILL, and also cuts the power if it has a disk of its own."""
     if isinstance(node.volume, Loop):
         node.volume.shut_down()

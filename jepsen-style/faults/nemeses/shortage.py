@@ -19,7 +19,7 @@ async def _leader(context: NemesisContext) -> Node:
 
 
 async def _await_leader_transfer(context: NemesisContext, victim: Node, why: str) -> None:
-    """Waits until another node leads shard 1, and records a problem if the victim keeps its leadership."""
+    """Waits until another node leads the shard of slot 0, and records a problem if the victim keeps its leadership."""
     for _ in range(round(REACTION_SECONDS / POLL_SECONDS)):
         if await context.cluster.leader() not in (victim, None):
             context.counts["leader transfers"] += 1

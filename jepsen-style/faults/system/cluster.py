@@ -29,6 +29,7 @@ LAG_UNDER_LOAD = 50
 OPERATION_SECONDS = 120.0
 FAST_BALANCER = {"heal.after": "3s", "balance.after": "2s"}
 """Cluster settings that make the balancer act within seconds. By default, it waits longer than a run lasts."""
+REFUSALS = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.INVALID_ARGUMENT)
 CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_reconnect_backoff_ms", 300),
@@ -57,7 +58,7 @@ class Cluster:
     ) -> None:
         self.root = root.resolve()
         self.shards = shards
-        """The number of data shards. The catalog, which is shard 0, is not counted."""
+        """The number of data shards with which the cluster begins. The catalog, which is shard 0, is not counted."""
         self.settings = dict(settings)
         self.volume = volume
         """The kind of disk that the nodes use: a key of `disks.VOLUMES`, or "" for an ordinary directory."""
@@ -152,20 +153,28 @@ class Cluster:
                     continue
         raise ClusterUnavailable("no node returns the status of the cluster")
 
-    async def leader(self, shard: int = 1) -> Node | None:
-        """The node that leads a shard, as far as anybody knows."""
+    async def serving_shards(self) -> list[int]:
+        """Returns the catalog and the shards that own slots, or only the catalog if no node responds."""
+        try:
+            return [each.shard for each in (await self.info()).shards if _is_needed(each)] or [0]
+        except ClusterUnavailable:
+            return [0]
+
+    async def leader(self, shard: int | None = None) -> Node | None:
+        """Returns the node that leads a shard, as far as anybody knows. The default is the shard that owns slot 0."""
         try:
             info = await self.info()
         except ClusterUnavailable:
             return None
         names = {each.node: each.name for each in info.nodes}
         for each in info.shards:
-            if each.shard == shard and each.leader_node in names:
+            is_meant = any(owned.lo == 0 for owned in each.ranges) if shard is None else each.shard == shard
+            if is_meant and each.leader_node in names:
                 return next((node for node in self.nodes if node.name == names[each.leader_node]), None)
         return None
 
     async def wait_serving(self, *, lag_max: int = 0) -> None:
-        """Waits until every shard has a leader, and every replica is at most `lag_max` entries behind it.
+        """Waits until no shard is being split, every shard has a leader, and every replica is at most `lag_max` entries behind it.
 
         While clients write, some replica nearly always lags, so `lag_max` must then be above 0.
 
@@ -197,12 +206,14 @@ class Cluster:
         return "; ".join(info.problems) or self._missing(info, LAG_UNDER_LOAD)
 
     def _missing(self, info: admin_pb2.GetClusterResponse, lag_max: int) -> str:
-        """Returns which shard lacks a leader or has a replica more than `lag_max` entries behind, or an empty
+        """Returns which shard is being split, lacks a leader or has a replica more than `lag_max` entries behind, or an empty
         string.
         """
-        if len(info.shards) != self.shards + 1:
+        if len(info.shards) <= self.shards:
             return f"{len(info.shards)} shards of {self.shards + 1} are known"
-        for shard in info.shards:
+        if splits := [job for job in info.jobs if job.kind == "split"]:
+            return f"job {splits[0].id} ({splits[0].what}) waits for {splits[0].note}"
+        for shard in filter(_is_needed, info.shards):
             if not shard.leader:
                 return f"shard {shard.shard} has no leader"
             for replica in shard.replicas:
@@ -236,9 +247,9 @@ class Cluster:
         shards = (await self.info()).shards
         return [each.shard for each in shards if any(replica.node == node_id for replica in each.replicas)]
 
-    async def call_admin(self, call: str, request: Any, what: str) -> Any:
-        """Retries an admin RPC on all running nodes until one accepts it, and returns the response. Raises:
-        `TimeoutError`.
+    async def call_admin(self, call: str, request: Any, what: str, *, may_refuse: bool = False) -> Any:
+        """Retries an admin RPC on all running nodes until one accepts it, and returns the response. With `may_refuse`,
+        it returns None if the cluster's state does not allow the request. Raises: `TimeoutError`.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CHANGE_SECONDS
@@ -250,6 +261,8 @@ class Cluster:
                 try:
                     return await getattr(self.admin(node), call)(request, timeout=ADMIN_SECONDS)
                 except grpc.aio.AioRpcError as error:
+                    if may_refuse and error.code() in REFUSALS:
+                        return None
                     said = f"{error.code().name}: {error.details()}"
             await asyncio.sleep(0.2)
         raise TimeoutError(f"{what} was not accepted in {CHANGE_SECONDS:.0f} s: {said}")
@@ -258,7 +271,7 @@ class Cluster:
         """Transfers to a node the leadership of each data shard that it has a replica of. Raises: `TimeoutError`."""
         node_id = (await self.ids())[node.name]
         for shard in (await self.info()).shards:
-            if shard.shard and shard.leader_node != node_id and any(each.node == node_id for each in shard.replicas):
+            if shard.ranges and shard.leader_node != node_id and any(each.node == node_id for each in shard.replicas):
                 request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=node_id)
                 await self.call_admin(
                     "TransferLeader", request, f"the leader transfer of shard {shard.shard} to {node.name}"
@@ -304,6 +317,33 @@ class Cluster:
         """Changes a setting of the whole cluster."""
         await self.call_admin("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
 
+    async def begin_split(self, shard: int, key: str, at: int | None = None) -> int:
+        """Submits the split of a shard under the idempotency key `key`, and returns the id of its job. It returns 0 if
+        the cluster refuses, as it does if the shard was split meanwhile. Raises: `TimeoutError`.
+        """
+        request = admin_pb2.SplitShardRequest(shard=shard, at=at, key=key)
+        response = await self.call_admin("SplitShard", request, f"the split of shard {shard}", may_refuse=True)
+        return 0 if response is None else int(response.job)
+
+    async def end_of_job(self, job_id: int) -> admin_pb2.Job:
+        """Waits until a job has ended, and returns it. Raises: `TimeoutError`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + OPERATION_SECONDS
+        request, what = admin_pb2.GetJobRequest(name=str(job_id)), f"the question for job {job_id}"
+        while (job := (await self.call_admin("GetJob", request, what)).job).state in (
+            "queued",
+            "running",
+            "cancelling",
+        ):
+            if loop.time() >= deadline:
+                steps = [each.change for each in (await self.info()).shards if each.change]
+                raise TimeoutError(
+                    f"job {job_id} ({job.what}) did not end in {OPERATION_SECONDS:.0f} s: {job.note}; {steps}"
+                )
+            await asyncio.sleep(0.1)
+        assert isinstance(job, admin_pb2.Job)
+        return job
+
     async def decommission(self, node_id: int) -> None:
         """Decommissions a node, and waits until it has left the cluster. Raises: `TimeoutError`."""
         what = f"the decommission of node {node_id}"
@@ -347,3 +387,8 @@ class Cluster:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
+
+
+def _is_needed(shard: admin_pb2.Shard) -> bool:
+    """Returns whether the shard is the catalog or owns slots. One that a split is filling, or has closed, does not."""
+    return not shard.shard or bool(shard.ranges)

@@ -83,6 +83,13 @@ ALL_POINTS: Mapping[str, Point] = {
     **_around("snapshot-install", "raftcache.storage.state.store", "StateStore", "install"),
     "after-snapshot-switch": Point("raftcache.storage.state.store", "StateStore", "replace_by", after=True),
     "after-log-restart": Point("raftcache.storage.wal.replica_log", "ReplicaLog", "restart_after", after=True),
+    # The steps of a split, at the leader of the shard.
+    "after-split-copy-started": Point("raftcache.shard.split.copy", "ShardCopy", "start", after=True),
+    "before-split-batch-confirmed": Point("raftcache.shard.split.copy", "ShardCopy", "_on_imported", after=False),
+    **_around("split-last-step", "raftcache.shard.split.copy", "ShardCopy", "_take_last_step"),
+    **_around("split-open", "raftcache.shard.split.splitter", "Splitter", "_open_children"),
+    "before-split-opened": Point("raftcache.shard.split.splitter", "Splitter", "_on_opened", after=False),
+    "after-split-record": Point("raftcache.shard.split.splitter", "Splitter", "_record", after=True),
     # The start itself.
     "after-recovery": Point("raftcache.storage.wal.wal", "Wal", "_begin", after=True),
     "after-state-verified": Point("raftcache.storage.state.store", "StateStore", "_verify", after=True),
@@ -101,6 +108,7 @@ POINTS: Mapping[str, Point] = {name: point for name, point in ALL_POINTS.items()
 SNAPSHOT_POINTS = tuple(name for name in POINTS if "snapshot" in name or name == "after-log-restart")
 """The failpoints that a replica passes only while it sends or receives a snapshot."""
 MEMBERSHIP_POINTS = tuple(name for name in POINTS if "configuration" in name)
+SPLIT_POINTS = tuple(name for name in POINTS if "split" in name)
 START_POINTS = tuple(
     name
     for name in POINTS
@@ -110,7 +118,7 @@ START_POINTS = tuple(
 ORDINARY_POINTS = tuple(
     name
     for name in POINTS
-    if name not in SNAPSHOT_POINTS and name not in MEMBERSHIP_POINTS and not name.endswith(("recovery", "restored"))
+    if name not in (*SNAPSHOT_POINTS, *MEMBERSHIP_POINTS, *SPLIT_POINTS) and not name.endswith(("recovery", "restored"))
 )
 """The failpoints that a node under load passes sooner or later."""
 CHECKPOINT_THREAD_POINTS = tuple(

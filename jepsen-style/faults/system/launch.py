@@ -170,7 +170,7 @@ class FaultHooks:
         ]
 
     def _pages(self) -> list[dict[str, Any]]:
-        """Returns for each running replica what is wrong with the pages of its collections, if anything, and how many
+        """Returns for each running replica of an open shard what is wrong with the pages of its collections, if anything, and how many
         records list pages that are still to be deleted. It must run on the node's event loop.
         """
         from raftcache.statemachine.model.collection_records import GARBAGE
@@ -180,7 +180,7 @@ class FaultHooks:
         return [
             {"problem": page_problem(replica.machine), "garbage": replica.machine.keys_in(GARBAGE)}
             for replica in (engine.replicas.values() if engine is not None else ())
-            if replica.machine is not None and not replica.stopped
+            if replica.machine is not None and replica.is_open and not replica.stopped
         ]
 
     def serve(self, control: socket.socket) -> None:

@@ -47,7 +47,10 @@ class Sets(Workload):
             assert not response.next_page_token, "a set does not fit on a page"
             return [int(entry.key[len(prefix) :]) for entry in response.entries]
 
-        return await client.attempt(Invocation("read", key), "Scan", request, elements)
+        outcome = await client.attempt(Invocation("read", key), "Scan", request, elements)
+        if outcome.reason == "WRONG_SHARD":
+            self._shards.pop(key, None)
+        return outcome
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return judging.sets(history)

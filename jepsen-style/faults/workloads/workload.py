@@ -102,7 +102,7 @@ async def within_session(client: Client, key: str, write: Callable[[Stamp], Awai
         if outcome.ok:
             sessions[key] = Stamp(stamp.session, stamp.seq + 1, stamp.shard)
             return outcome
-        if outcome.reason in ("SESSION_EXPIRED", "SESSION_WINDOW"):
+        if outcome.reason in ("SESSION_EXPIRED", "SESSION_WINDOW", "WRONG_SHARD"):
             break
         await asyncio.sleep(PAUSE_SECONDS)
     # Never reuse the number of a write whose outcome is unknown for another one.

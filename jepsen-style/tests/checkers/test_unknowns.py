@@ -88,6 +88,13 @@ def test_what_an_unknown_swap_may_have_needed_is_kept() -> None:
     assert "ok" == search(pruned(ops)).kind
 
 
+def test_wrong_shard_settles_earlier_attempts() -> None:
+    """A closed shard's refusal promises that no attempt of the write took effect, even one whose response was lost."""
+    mark = {"session": 1, "seq": 7}
+    attempts = [write(1, 0, None, extra=mark), write(1, 5, 6, status="fail", extra=mark | {"reason": "WRONG_SHARD"})]
+    assert ["fail"] == [op.status for op in merge_attempts(attempts)]
+
+
 def test_attempts_of_one_number_are_one_operation() -> None:
     """From the first start to the first answer; unknown only if no attempt was answered."""
     mark = {"session": 1, "seq": 7}

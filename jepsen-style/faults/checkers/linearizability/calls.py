@@ -87,7 +87,7 @@ def merge_attempts(history: Sequence[Op]) -> list[Op]:
     """Merges the retries of each write (same key, session and sequence number) into one operation.
 
     The result lasts from the first start to the first response. It is `ok` if any attempt was, else `info` if any was,
-    else `fail`.
+    else `fail`. But WRONG_SHARD, from a shard that a split has closed, promises that no attempt took effect.
     """
     attempts: dict[Hashable, list[Op]] = {}
     for number, op in enumerate(history):
@@ -100,7 +100,8 @@ def merge_attempts(history: Sequence[Op]) -> list[Op]:
 
 def _merged(attempts: list[Op]) -> Op:
     start = min(op.start_ns for op in attempts)
-    for status in ("ok", "info", "fail"):
+    is_refused = any(op.extra.get("reason") == "WRONG_SHARD" for op in attempts)
+    for status in ("ok", "fail") if is_refused else ("ok", "info", "fail"):
         mine = [op for op in attempts if op.status == status]
         if mine:
             return replace(min(mine, key=lambda op: op.end), start_ns=start)
