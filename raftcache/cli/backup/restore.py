@@ -50,7 +50,7 @@ RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "
 def verify_backup(
     archive: BackupArchive, on_block: Callable[[BackupManifest, BackupShardHeader, Columns], None] | None = None
 ) -> BackupManifest:
-    """Reads a whole backup, checks its checksums and hashes, and returns its manifest. Several threads pass each block
+    """Reads a whole backup, checks its slots, checksums and hashes, and returns its manifest. Several threads pass each block
     of records to `on_block`.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
@@ -59,6 +59,7 @@ def verify_backup(
     if not manifest.complete:
         hint = f"`raftcache backup save {archive.location} {archive.name} --resume` finishes it"
         raise CliError(f"{archive.url} is unfinished", code=ExitCode.PRECONDITION, hint=hint)
+    manifest.check_slots(path=archive.url)
     archive.read_auth(manifest)
     progress = TransferProgress(f"verifying {archive.name}", manifest.records)
 

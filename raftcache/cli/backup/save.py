@@ -5,12 +5,15 @@ Rules of this file:
   time.
 - Followers are preferred, because clients depend on the leaders.
 - If a node fails, its shards are read from other replicas in the next attempt.
+- A shard that is split before its copy is being read is replaced by the two new shards in the next attempt. If it is
+  saved, they are left out. So each slot is saved once.
 - The users are read last. So the backup is closed if the cluster was closed before its last shard was copied, also if
   the save is resumed much later.
 """
 
+import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -24,8 +27,8 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.clock import SystemClock
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.errors import Corruption, PreconditionFailed, RaftCacheError
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import BackupBlock, blocks_of
@@ -58,18 +61,37 @@ def save_backup(
         message = f"{archive.url} is a backup of cluster {manifest.cluster}, and this is cluster {cluster.cluster}"
         raise CliError(message, code=ExitCode.PRECONDITION)
     failed: set[tuple[int, int]] = set()
+    split: set[int] = set()
     while plan := _choose_sources(cluster, manifest, failed):
         records = sum(shard.keys for shards in plan.values() for shard in shards)
         progress = TransferProgress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
-        saving = _SaveAttempt(archive, manifest, target, progress, failed)
+        saving = _SaveAttempt(archive, manifest, target, progress, failed, split)
         tasks = [partial(saving.save_from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
         progress.run(tasks, threads=len(tasks))
-        if failed:
-            with AdminClient(target, manifest.cluster) as admin:
-                cluster = admin.cluster()
+        if failed or split:
+            cluster = _cluster_after_splits(target, manifest.cluster, split)
     with AdminClient(target, manifest.cluster) as admin:
         archive.finish(manifest, _read_auth_table(admin))
     return manifest
+
+
+def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> admin_pb2.GetClusterResponse:
+    """Returns the state of the cluster, once it shows that the shards in `split` have given their slots to new shards.
+
+    Raises: `CliError` if that takes longer than the timeout of `target`.
+    """
+    clock = SystemClock()
+    give_up_ns = clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
+    while True:
+        with AdminClient(target, cluster_id) as admin:
+            cluster = admin.cluster()
+        unrecorded = [shard.shard for shard in cluster.shards if shard.ranges and shard.shard in split]
+        if not unrecorded:
+            return cluster
+        if clock.monotonic_ns() > give_up_ns:
+            hint = "`raftcache status` shows what is wrong; `--resume` continues the backup"
+            raise CliError(f"the split of shard {unrecorded[0]} does not end", code=ExitCode.UNAVAILABLE, hint=hint)
+        time.sleep(COPY_POLL_SECONDS)
 
 
 def _read_auth_table(admin: AdminClient) -> AuthTable:
@@ -84,17 +106,18 @@ def _read_auth_table(admin: AdminClient) -> AuthTable:
 def _choose_sources(
     cluster: admin_pb2.GetClusterResponse, manifest: BackupManifest, failed: set[tuple[int, int]]
 ) -> dict[int, list[admin_pb2.Shard]]:
-    """Chooses the replica from which to back up each shard that is not saved yet, and returns the shards grouped by
+    """Chooses the replica from which to back up each shard whose slots are not saved yet, and returns the shards grouped by
     node id.
 
     It prefers the node from which the shard is partly saved, then followers, then the node with the fewest shards.
     `failed` holds the (shard, node) pairs to avoid. Raises: `CliError` if a shard has no replica left.
     """
     plan: dict[int, list[admin_pb2.Shard]] = {node.node: [] for node in cluster.nodes if node.alive}
+    saved_slots = manifest.saved_slots()
     for shard in cluster.shards:
-        saved = manifest.shards.get(shard.shard)
-        if not shard.ranges or (saved is not None and saved.complete):
+        if all(saved_slots.issuperset(range(each.lo, each.hi)) for each in shard.ranges):
             continue
+        saved = manifest.shards.get(shard.shard)
         ranked = [
             (saved is None or saved.source.node != node, node == shard.leader_node, len(plan[node]), node)
             for node in [replica.node for replica in shard.replicas]
@@ -109,7 +132,7 @@ def _choose_sources(
 
 class _SaveAttempt:
     """One attempt to save the unfinished shards of a backup. It adds each (shard, node) pair that fails to the set
-    `failed`.
+    `failed`, and each shard that turns out to have been split to the set `split`.
     """
 
     def __init__(
@@ -119,12 +142,14 @@ class _SaveAttempt:
         target: Target,
         progress: TransferProgress,
         failed: set[tuple[int, int]],
+        split: set[int],
     ) -> None:
         self._archive = archive
         self._manifest = manifest
         self._target = target
         self._progress = progress
         self._failed = failed
+        self._split = split
 
     def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
         """Saves `shards` from the replicas on `node`, and stops at the first that fails. If the node's address is
@@ -137,15 +162,30 @@ class _SaveAttempt:
         with AdminClient(replace(self._target, endpoints=endpoints), self._manifest.cluster) as admin:
             try:
                 for of in wanted:
-                    _request_copy(admin, of)
+                    with self._skipping_split_shard(admin, of):
+                        _request_copy(admin, of)
                 for of in wanted:
-                    self._save_shard(admin, of)
+                    with self._skipping_split_shard(admin, of):
+                        self._save_shard(admin, of)
             except (CliError, RaftCacheError) as error:
                 note(f"shard {of.shard} from node {node.name}: {error.message}")
                 self._failed.add((of.shard, of.node))
                 with suppress(CliError, RaftCacheError):
                     for of in wanted:
                         _release_copy(admin, of)
+
+    @contextmanager
+    def _skipping_split_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> Iterator[None]:
+        """Ends the block without an error if the cluster responds that the shard was split. It notes that for the next
+        attempt, and lets the node delete its copy of the shard.
+        """
+        try:
+            yield
+        except PreconditionFailed as error:
+            if "split_shard" not in error.metadata:
+                raise
+            self._split.add(of.shard)
+            _release_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
         """Backs up one shard: waits until the node has made a point-in-time copy of it, streams that into the archive,

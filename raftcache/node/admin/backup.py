@@ -29,8 +29,9 @@ from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
-from raftcache.ids import NodeId, ShardId
+from raftcache.catalog.shard_change import NewShard
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable, WrongShard
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.request import CallbackSink, Reply, Request
@@ -94,10 +95,20 @@ class BackupAdmin:
         Returns the copy's id and its age in milliseconds. The id is 0 until the copy is ready, and the caller asks
         again.
 
-        Raises: `PreconditionFailed` if that node cannot make the copy.
+        Raises: `PreconditionFailed` if that node cannot make the copy, or if the shard was split, which the error's
+        metadata `split_shard` then says; `Unavailable` while a split is still filling the shard.
         """
         self._check_copy(backup, shard, node)
-        index_min = (await self._read_barrier(shard)).index
+        registry = self._node.require_engine().registry
+        listed = registry.metadata.shards.get(shard)
+        if listed is not None and isinstance(listed.change, NewShard) and shard not in registry.owners:
+            raise Unavailable(f"shard {shard} is new, and does not serve yet")
+        try:
+            # Only an open shard serves this read, so no copy is older than the shard's opening.
+            index_min = (await self._read_barrier(shard)).index
+        except WrongShard as error:
+            message = f"shard {shard} was split, and its keys are in the two new shards"
+            raise PreconditionFailed(message, metadata={"split_shard": str(shard)}) from error
         status = await self._peers.call(node, MAKE_BACKUP_COPY, MakeCopyRequest(backup, shard, index_min))
         return status.copy, status.age_ms
 
@@ -128,10 +139,10 @@ class BackupAdmin:
 
     def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Validates a request to copy a shard. Raises: `InvalidRequest` for an invalid backup id or an unknown shard or
-        node; `Unavailable` outside a cluster.
+        node; `Unavailable` outside a cluster. A shard that was split counts as known, because its copy outlives it.
         """
         _check_backup(backup)
-        if shard not in self._shards():
+        if not CATALOG_SHARD < shard < self._node.require_engine().metadata.next_shard:
             raise InvalidRequest(
                 f"there is no shard {shard} with keys; `raftcache shard list` names them", metadata={"field": "shard"}
             )
@@ -278,7 +289,7 @@ class BackupAdmin:
 
     def _shards(self) -> list[ShardId]:
         """Returns the shards that own slots, and so can hold keys."""
-        return [shard.shard for shard in self._node.require_engine().metadata.shards.values() if shard.ranges]
+        return list(self._node.require_engine().registry.owners)
 
     async def _read_barrier(self, shard: ShardId) -> Reply:
         """Makes a minimal linearizable read of the shard. The reply's `index` covers every write that was acknowledged

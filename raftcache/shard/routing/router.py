@@ -573,9 +573,9 @@ def _unreplied(requests: Iterable[Request]) -> list[Request]:
 
 def _serves_restore(request: Request) -> bool:
     """Returns whether the request is allowed while a backup is being restored: it is for the shard with the cluster
-    metadata, or is part of the restore.
+    metadata, is part of the restore, or belongs to a split that began before the restore and must be able to end.
     """
-    return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces))
+    return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces, SplitOperation))
 
 
 def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersion:

@@ -7,7 +7,7 @@
 Rules of this file:
 - A file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any
   moment, and resume after the last part of each shard.
-- A backup is valid once its manifest says `complete`, and never changes afterwards.
+- A backup is valid once its manifest says `complete`, and never changes afterwards. It then has no slot twice.
 - If two saves write the same backup, the one that finds the manifest changed stops. This is not a lock, because object
   stores have no common locking.
 - Errors of a store's library are translated to `ArchiveError`. No message has the password of a URL.
@@ -20,6 +20,7 @@ import secrets
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -31,7 +32,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.net.addresses import hide_passwords
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.backup.manifest import BackupManifest, BackupPart, BackupSource, SavedAuth, SavedShard
+from raftcache.storage.backup.manifest import RECOVERED, BackupManifest, BackupPart, BackupSource, SavedAuth, SavedShard
 from raftcache.storage.backup.stream import END, BackupBlock, Columns, blocks_of, pack, verify_records
 from raftcache.storage.fs.disk import OsDisk
 
@@ -128,12 +129,18 @@ class BackupArchive:
 
     def finish(self, manifest: BackupManifest, auth: AuthTable) -> None:
         """Stores the users, roles and tokens `auth`, removes the files of abandoned attempts, and marks the backup as
-        complete.
+        complete. An unfinished shard counts as abandoned: it was split, and the new shards were saved instead.
 
-        Raises: `Corruption` if a part in the manifest is missing or has the wrong size.
+        Raises: `Corruption` if a slot is missing or saved twice, or if a part in the manifest is missing or has the wrong
+        size.
         """
-        assert all(shard.complete for shard in manifest.shards.values()), f"{self.url} has an unfinished shard"
         self._require_unchanged(manifest)
+        finished = replace(manifest, shards={number: each for number, each in manifest.shards.items() if each.complete})
+        finished.check_slots(path=self.url)
+        if finished != manifest:
+            # The manifest must stop naming these parts before they are removed.
+            manifest.shards = finished.shards
+            self._write(MANIFEST, manifest.encode())
         with _as_archive_error(self.url):
             sizes = {Path(file["name"]).name: file["size"] for file in self._files.ls(self._directory, detail=True)}
             for part in manifest.parts:
@@ -167,7 +174,7 @@ class BackupArchive:
         """
         manifest = self.begin(cluster=cluster, settings=settings, now_ms=now_ms)
         for records in states:
-            self.save_shard(manifest, BackupSource(node=0, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
+            self.save_shard(manifest, BackupSource(node=RECOVERED, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
         self.finish(manifest, auth)
         return manifest
 

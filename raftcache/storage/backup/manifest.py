@@ -1,6 +1,7 @@
 """`manifest.json`, which lists the shards and files of a backup. It has a format version and its own checksum."""
 
 import json
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 
@@ -17,6 +18,8 @@ users, and version 3 collections, long keys and pinned namespaces.
 """
 FORMAT_WITHOUT_USERS = 1
 """The format version of release 0.3.0, which had no access control. Only such backups may lack the file of users."""
+RECOVERED = 0
+"""The `BackupSource.node` of a shard that was not read from a running node, but rebuilt from data directories."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -117,7 +120,23 @@ class BackupManifest:
     @property
     def missing_slots(self) -> int:
         """The number of slots that no shard of the backup covers."""
-        return SLOT_COUNT - sum(hi - lo for shard in self.shards.values() for lo, hi in shard.head.ranges)
+        return SLOT_COUNT - len(_slots_of(self.shards.values()))
+
+    def saved_slots(self) -> set[int]:
+        """Returns the slots of the shards that are completely saved."""
+        return _slots_of(shard for shard in self.shards.values() if shard.complete)
+
+    def check_slots(self, *, path: str) -> None:
+        """Checks that each slot is in exactly one shard of the backup. Only a backup that `raftcache recover` has made
+        may lack slots. `path` is only used in errors.
+
+        Raises: `Corruption`.
+        """
+        counted = sum(hi - lo for shard in self.shards.values() for lo, hi in shard.head.ranges)
+        if surplus := counted - (SLOT_COUNT - self.missing_slots):
+            raise Corruption(f"{path} has {surplus} slots in more than one shard")
+        if self.missing_slots and any(shard.source.node != RECOVERED for shard in self.shards.values()):
+            raise Corruption(f"{path} lacks {self.missing_slots} of the {SLOT_COUNT} slots")
 
     @property
     def namespaces(self) -> list[Namespace]:
@@ -155,6 +174,11 @@ class BackupManifest:
         if manifest.complete and manifest.auth is None and found != FORMAT_WITHOUT_USERS:
             raise Corruption(f"{path} does not name the file with the users and roles")
         return manifest
+
+
+def _slots_of(shards: Iterable[SavedShard]) -> set[int]:
+    """Returns the slots that any of these shards of a backup has."""
+    return {slot for shard in shards for lo, hi in shard.head.ranges for slot in range(lo, hi)}
 
 
 def _digest(fields: dict[str, object]) -> str:

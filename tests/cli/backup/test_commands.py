@@ -67,6 +67,14 @@ def test_a_summary_tells_the_switch_and_no_hash(run: Run, tmp_path: Path, action
     assert "<hash>" not in text + document
 
 
+def test_verify_refuses_a_slot_in_two_shards(run: Run, tmp_path: Path) -> None:
+    """A restore begins with the same check, because the older of two shards would bring deleted keys back."""
+    manifest = saved(tmp_path, "one").manifest()
+    (manifest.shards[8],) = manifest.shards.values()
+    (tmp_path / "one" / "manifest.json").write_bytes(manifest.encode())
+    assert "in more than one shard" in run("backup", "verify", str(tmp_path)).stderr
+
+
 def test_verify_finds_a_missing_file_of_users(run: Run, tmp_path: Path) -> None:
     """A restore runs the same check before it changes anything."""
     (tmp_path / "one" / saved(tmp_path, "one").manifest().auth.file).unlink()

@@ -181,6 +181,32 @@ def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
     assert KEYS.items() <= content(tmp_path).items()
 
 
+@pytest.mark.slow
+def test_shards_that_are_split_during_a_save_are_saved_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both shards are split while the first is read, which is saved to its end. The second one's children take its
+    place. One of them is split while it is unfinished, and `--resume` drops its parts.
+    """
+    location, written = tmp_path / "b", []
+    with filled(tmp_path / "old", 1) as cluster:
+
+        def split_and_interrupt(file: str) -> None:
+            written.append(file)
+            if len(written) == 1:
+                command(cluster, "shard", "split", 2, "--wait")
+                command(cluster, "shard", "split", 1, "--wait")
+            if file.startswith("shard-0004-00001"):
+                raise ArchiveError("the store is down")
+
+        before_each_part(monkeypatch, split_and_interrupt)
+        command(cluster, "backup", "save", location, code=ExitCode.FAILURE)
+        command(cluster, "shard", "split", 4, "--wait")
+        command(cluster, "backup", "save", location, "--resume")
+    (archive,) = BackupArchive.all_in(str(location))
+    assert ([1, 3, 7, 8], KEYS) == (sorted(archive.manifest().shards), content(location))
+    assert [] == list(location.glob("*/shard-0004-*"))
+    command(None, "backup", "verify", location)
+
+
 def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
     """Export and import keep bytes and TTLs, and the namespace's default TTL applies only to lines without one."""
     command(old, "namespace", "create", "copy", "--default-ttl", "1h")

@@ -14,6 +14,7 @@ from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import Put
+from raftcache.statemachine.tables.meta import SlotOwnership
 from raftcache.storage.backup import archive as backup_archive
 from raftcache.storage.backup import manifest as backup_manifest
 from raftcache.storage.backup import stream
@@ -113,6 +114,20 @@ def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_pa
     with pytest.raises(ArchiveError, match="another save"):
         store(archive, slow, shard)
     assert list(shard.records.scan(b"D", b"E")) == read(archive)
+
+
+@pytest.mark.parametrize(
+    ("slots", "complaint"), [([(0, 16_384), (0, 100)], "100 slots in more than one"), ([(100, 16_384)], "lacks 100")]
+)
+def test_a_backup_has_each_slot_exactly_once(tmp_path: Path, slots: list[tuple[int, int]], complaint: str) -> None:
+    """A save of a running cluster cannot be finished with a slot that is missing, or that two shards have."""
+    archive = BackupArchive(str(tmp_path), "one")
+    manifest = archive.begin(cluster=1, settings={}, now_ms=0)
+    for number, each in enumerate(slots, 1):
+        SlotOwnership(number, (each,)).store((shard := Shard()).records)
+        store(archive, manifest, shard)
+    with pytest.raises(Corruption, match=complaint):
+        archive.finish(manifest, AuthTable())
 
 
 @pytest.mark.parametrize("lose", [Path.unlink, lambda path: path.write_bytes(b"")])
