@@ -70,7 +70,7 @@ def recover(
     try:
         with ExitStack() as stack:
             recovery = UnsafeRecovery([path for host in directories for path in node_directories(host).values()], stack)
-            findings = list(recovery.assess_shards())
+            findings = recovery.assess_shards()
             click.echo(_report_text(recovery, findings), err=output == JSON)
             if location is not None and not dry_run:
                 auth = _auth_to_save(recovery, without_users=without_users)
@@ -134,6 +134,8 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
 
 def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
     """Returns the paragraph that names the keys which damage to a shard's state has cost, or "" if there are none."""
+    from raftcache.server.offline.split_lineage import format_slots, ranges_of
+
     lost, lines = finding.lost, []
 
     def name(key: bytes | None) -> str:
@@ -148,7 +150,7 @@ def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
     if finding.refused:
         lines += [f"its only usable state was refused by its node, so values may be wrong: {finding.refused}"]
     if lost.slots:
-        slots = [str(lo) if hi == lo + 1 else f"{lo}-{hi - 1}" for lo, hi in _slot_ranges(lost.slots)]
+        slots = format_slots(ranges_of(lost.slots))
         gaps = [gap(name(after), name(before)) for after, before in lost.gaps]
         lines += [f"keys of its checkpoint that are lost, unless they were written again later: {lost.count}"]
         lines += [f"  {line}" for line in (*_shortened(gaps), f"in the slots {', '.join(_shortened(slots))}")]
@@ -166,16 +168,6 @@ def _shortened(items: list[str]) -> list[str]:
     return [*items[:SHOWN_MAX], f"and {rest} more (-o json lists all)"] if rest > 0 else items
 
 
-def _slot_ranges(slots: list[int]) -> list[list[int]]:
-    """Returns the ascending `slots` as ranges `[lo, hi)`."""
-    ranges: list[list[int]] = []
-    for slot in slots:
-        if not ranges or ranges[-1][1] != slot:
-            ranges.append([slot, slot])
-        ranges[-1][1] += 1
-    return ranges
-
-
 def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
     """Returns the namespace's name and the user's key for a `key` as a state stores it, or None if it is no
     user's key.
@@ -191,6 +183,7 @@ def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, byte
 
 def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Document:
     """Returns what can be rescued of one shard, from which data directories, and what is lost, as a JSON document."""
+    from raftcache.server.offline.split_lineage import ranges_of
 
     def name(key: bytes | None) -> Document | None:
         found = _split_key(recovery, key)
@@ -200,6 +193,7 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
     return {
         "shard": finding.shard,
         "survivors": {path: str(index) for path, index in finding.survivors.items()},
+        "slots": [list(each) for each in finding.slots],
         "missing": finding.missing,
         "index": str(finding.index),
         "unconfirmed_entries": finding.unconfirmed_entries,
@@ -208,7 +202,7 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
         "lost": {
             "checkpoint_keys": lost.count,
             "ranges": [{"after": name(after), "before": name(before)} for after, before in lost.gaps],
-            "slots": _slot_ranges(lost.slots),
+            "slots": [list(each) for each in ranges_of(lost.slots)],
             "unproven_keys": lost.unproven_keys,
             "uncertain_keys": [name(key) for key in lost.keys],
         },

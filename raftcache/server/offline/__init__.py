@@ -3,6 +3,7 @@
 - `start_checks`: checks the settings of access control against the data directory, before a node starts.
 - `verify`: checks one data directory for damage, for `raftcache verify`.
 - `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache recover`.
+- `split_lineage`: chooses for each slot between a shard that was split and its children.
 - `stopped_node`: opens one such directory, and finds whatever is still readable.
 - `stored_metadata`: reads the cluster metadata, with the users and roles, out of a rebuilt catalog.
 - `salvage`: copies what can be trusted of a possibly damaged checkpoint, and says which keys are lost.

@@ -11,6 +11,8 @@ is certain are executed. Every key that another command may have written is dele
 A key is *known* unless it is named as lost, had a lease, or is absent from a slot that lacks keys. A put without
 conditions makes it known again, though its version starts from 1.
 
+The records that a split copies into a new shard are certain. After the entry that closes a shard, no command counts.
+
 A collection that lacks a page is deleted as a whole, and named as lost.
 
 Caveat: a write that the shard refused only because its session had cached too many bytes of replies may be executed.
@@ -23,7 +25,7 @@ from raftcache.errors import SessionExpired, SessionWindow
 from raftcache.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.collection_check import check_collections
-from raftcache.server.offline.salvage import SalvagedState
+from raftcache.server.offline.salvage import SalvagedState, is_leased
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, time_of_day_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
@@ -43,6 +45,7 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Append,
     CloseSession,
+    CloseShard,
     CollectGarbage,
     Command,
     CompareAndSwap,
@@ -52,6 +55,7 @@ from raftcache.statemachine.operations import (
     Evict,
     Expire,
     Failure,
+    ImportRecords,
     Increment,
     LeaseOperation,
     Operation,
@@ -64,12 +68,13 @@ from raftcache.statemachine.operations import (
     Restore,
     Result,
     SessionStamp,
+    SplitOperation,
     Touch,
     TtlKind,
 )
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.meta import AppliedState
+from raftcache.statemachine.tables.meta import AppliedState, ShardPhase, SlotOwnership
 from raftcache.storage.lmdb.records import LmdbRecords
 
 UNSTORED_BYTES_MAX = 32 << 20
@@ -88,8 +93,13 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
 
     Raises: `Corruption` if an entry cannot be decoded; `UnsupportedVersion`; `StateLost`.
     """
+    ownership = SlotOwnership.load(records)
+    closed = ownership if ownership.phase is ShardPhase.CLOSED else None
+    if closed is not None and not state.exact:
+        # A closed shard would refuse to delete the keys that are lost.
+        replace(closed, phase=ShardPhase.OPEN).store(records)
     machine = StateMachine(records, KvLimits())
-    partial = None if state.exact else _PartialReplay(machine, state)
+    partial = None if state.exact else _PartialReplay(machine, state, closed)
     index, term = machine.applied_index, machine.applied_term
     if partial is not None and clock is not None and not state.has_metadata:
         partial.set_clock(clock.data, term)
@@ -117,6 +127,8 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
         machine.flush()
         state.loss.keys = sorted(key for key in partial.lost if namespace_of(key) not in PAGE_NAMESPACES)
         replace(AppliedState.load(records), applied_index=index).store(records)
+        if partial.closed is not None:
+            partial.closed.store(records)
 
 
 class _PartialReplay:
@@ -126,7 +138,11 @@ class _PartialReplay:
     It applies each command as an entry of its own, so the state machine's index runs ahead of the log's.
     """
 
-    def __init__(self, machine: StateMachine, state: SalvagedState) -> None:
+    def __init__(self, machine: StateMachine, state: SalvagedState, closed: SlotOwnership | None) -> None:
+        self.closed = closed
+        """The slots and the split of the shard once a split has closed it, and None before. The state machine itself
+        stays open, so that it deletes lost keys.
+        """
         self.lost: set[bytes] = set()
         """The stored keys that were deleted because a command with an uncertain outcome may have written them."""
         self._machine = machine
@@ -154,9 +170,35 @@ class _PartialReplay:
         deletes the keys that they may have written, and adds those keys to `lost`.
         """
         self.set_clock(entry.data, entry.term)
-        for part in decode_batch(entry.data)[1]:
-            for command in part.commands() if isinstance(part, PutRun) else [part]:
+        parts = decode_batch(entry.data)[1]
+        commands = [each for part in parts for each in (part.commands() if isinstance(part, PutRun) else [part])]
+        for position, command in enumerate(commands):
+            if self.closed is not None:
+                return
+            if isinstance(command.operation, SplitOperation):
+                self._apply_split(command.operation, entry.index, position)
+            else:
                 self._apply_command(command)
+
+    def _apply_split(self, operation: SplitOperation, index: Index, position: int) -> None:
+        """Executes a command of a shard split, which is number `position` in the log entry `index`."""
+        if isinstance(operation, CloseShard):
+            ownership = replace(self._machine.ownership)
+            operation.execute(ownership, self._machine.table, index, position)
+            self.closed = ownership if ownership.phase is ShardPhase.CLOSED else None
+        elif not isinstance(operation, ImportRecords):
+            self._execute([Command(operation, SHARD_WIDE)])
+        elif not self._state.has_metadata:
+            pairs = list(zip(operation.record_keys, operation.records, strict=True))
+            stored = [(key, record or self._machine.table.records.get(key)) for key, record in pairs]
+            self.lose([_whole_key(key, record) for key, record in stored if record and not is_leased(key, record)])
+        else:
+            # The checkpoint's leases are deleted, so those that are copied after it would be incomplete.
+            pairs = list(zip(operation.record_keys, operation.records, strict=True))
+            leased = {key for key, record in pairs if record and is_leased(key, record)}
+            self._state.leased_keys |= leased
+            kept = [b"" if key in leased else record for key, record in pairs]
+            self._execute([Command(replace(operation, records=kept), SHARD_WIDE)])
 
     def lose(self, keys: list[bytes]) -> None:
         """Deletes the stored `keys` from the state, and adds them to `lost`."""

@@ -25,6 +25,8 @@ from itertools import combinations, islice
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.ids import Revision, ShardId, Slot
+from raftcache.raft.messages import LogEntry
+from raftcache.server.offline.split_lineage import infer_ownership
 from raftcache.server.offline.stopped_node import StateFile
 from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
 from raftcache.statemachine.machine import StateMachine
@@ -109,13 +111,18 @@ class SalvagedState:
 
 
 def salvage(
-    state: StateFile, others: Sequence[StateFile], records: LmdbRecords, shard: ShardId, metadata: ClusterMetadata
+    state: StateFile,
+    others: Sequence[StateFile],
+    records: LmdbRecords,
+    shard: ShardId,
+    metadata: ClusterMetadata,
+    entries: Iterable[LogEntry],
 ) -> SalvagedState:
     """Copies the intact records of the possibly damaged checkpoint `state` into the empty `records`, as a loadable
     state of `shard`. It leaves out records that are found to be outdated, and returns what is missing.
 
-    `others` are further files of that shard, which are searched for missing keys. The cluster's `metadata` stands in
-    for the shard's own if that is lost.
+    `others` are further files of that shard, which are searched for missing keys. The cluster's `metadata` and the log
+    `entries` after the checkpoint stand in for the shard's own metadata if that is lost.
 
     Raises: `StateLost` if `records` cannot be written; `UnsupportedVersion`; `OSError`.
     """
@@ -127,7 +134,7 @@ def salvage(
         if copy.deficits():
             trees = [_records_of(file, each) for file, each in zip(files[1:], others, strict=True)]
             copy.fill_slots([*trees, *(file.all_records for file in files)])
-        return copy.finish(shard, metadata)
+        return copy.finish(shard, metadata, entries)
 
 
 def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Record]]:
@@ -236,10 +243,10 @@ class _CheckpointCopy:
                 if hash_of(value) in proven:
                     self._add(key, value)
 
-    def finish(self, shard: ShardId, metadata: ClusterMetadata) -> SalvagedState:
+    def finish(self, shard: ShardId, metadata: ClusterMetadata, entries: Iterable[LogEntry]) -> SalvagedState:
         """Writes the counts, hashes and metadata that make the copy a state of `shard`, and says what it lacks.
 
-        The cluster's `metadata` stands in for lost records of the shard.
+        The cluster's `metadata` and the log `entries` after the checkpoint stand in for lost records of the shard.
         """
         records, checkpoint, deficits = self._records, self._checkpoint, self.deficits()
         slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
@@ -256,7 +263,8 @@ class _CheckpointCopy:
             result.leased_keys = self._delete_leases()
         if stored is None:
             self._delete_where(lambda *_: True, TABLE_META)
-            _store_substitutes(records, shard, metadata, is_first=is_first)
+            infer_ownership(shard, metadata, entries, self._found.counts(), is_first=is_first).store(records)
+            _store_substitutes(records, metadata, is_first=is_first)
         ownership, limits, usage = SlotOwnership.load(records), SessionLimits.load(records), ShardUsage.load(records)
         self._delete_where(lambda *_: True, TABLE_HASHES)
         StateMachine.create(
@@ -303,12 +311,12 @@ class _CheckpointCopy:
         """
         leased: set[bytes] = set()
 
-        def is_leased(key: bytes, value: bytes) -> bool:
-            if namespace_of(key) in (LEASES, MEMBERS, LOCKS) or lease_of(value):
+        def matches(key: bytes, value: bytes) -> bool:
+            if is_leased(key, value):
                 leased.add(key)
             return key in leased
 
-        self._delete_where(is_leased)
+        self._delete_where(matches)
         return leased
 
     def _group(self, slot: int) -> int:
@@ -353,13 +361,17 @@ class _CheckpointCopy:
             after = keys[-1] + b"\0"
 
 
-def _store_substitutes(records: LmdbRecords, shard: ShardId, metadata: ClusterMetadata, *, is_first: bool) -> None:
-    """Writes the slots, session limits and namespaces that the cluster's `metadata` gives `shard` to `records`.
+def is_leased(key: bytes, record: bytes) -> bool:
+    """Returns whether the `record` under the stored `key` is part of a lease or lock, or is a key that has a lease."""
+    return namespace_of(key) in (LEASES, MEMBERS, LOCKS) or bool(lease_of(record))
+
+
+def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:
+    """Writes the session limits and namespaces that the cluster's `metadata` gives a shard to `records`.
 
     A shard's first state (`is_first`) has no namespaces yet. The wall-clock time is marked as unknown.
     """
-    listed, namespaces = metadata.shards.get(shard), metadata.namespaces
-    SlotOwnership(shard, listed.ranges if listed else ((Slot(0), Slot(SLOT_COUNT)),)).store(records)
+    namespaces = metadata.namespaces
     SessionLimits.of(KvLimits(**metadata.session_limits)).store(records)
     ShardUsage(0, {}).store(records)
     if not is_first:

@@ -12,6 +12,7 @@ Rules of this file:
   reported.
 - A shard counts as complete only if its log would win an election among the survivors that have lost nothing (Raft
   §5.4.1).
+- Each slot comes from the youngest shard that has served it (`split_lineage`).
 - The users and roles are the newest in any node's saved metadata or in the catalog. That access control was off is
   believed only if no survivor may have known better.
 """
@@ -19,7 +20,7 @@ Rules of this file:
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -33,11 +34,14 @@ from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.quorum import VoteResult, joint_vote
 from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
+from raftcache.server.offline.split_lineage import Ranges, SlotClaims, format_slots, listed_slots
 from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StateFile, StoppedNode
 from raftcache.server.offline.stored_metadata import newest_metadata
 from raftcache.statemachine.codec import time_of_day_of
+from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
+from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, slot_of_record, table_end
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, StoredConfiguration
+from raftcache.statemachine.tables.meta import AppliedState, ShardPhase, ShardUsage, SlotOwnership, StoredConfiguration
 from raftcache.storage import quarantine
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.wal.inspection import entries_after
@@ -67,6 +71,10 @@ class RecoveredShard:
     """The keys that are missing because no survivor's state is intact."""
     refused: str = ""
     """Why a node had refused the state that was used, whose values may therefore be wrong; usually empty."""
+    slots: Ranges = ()
+    """The slots that are taken from this shard. They are fewer than it had if it was split, and one child survives."""
+    knows_phase: bool = True
+    """Whether the shard's own state says if it is filling, open or closed. If not, that was inferred."""
 
 
 class UnsafeRecovery:
@@ -118,6 +126,8 @@ class UnsafeRecovery:
             for remains in survivor.replicas(self.metadata):
                 self._shards.setdefault(remains.shard, []).append(remains)
         self._shards.pop(CATALOG_SHARD, None)
+        self._trials: dict[ShardId, RecoveredShard] = {}
+        """What `assess_shards` has found in each shard as a whole, before its slots were compared with other shards'."""
 
     def _read_catalog(self) -> list[str]:
         """Brings `metadata` up to the newest version in the surviving replicas of the catalog (shard 0). Returns the
@@ -139,27 +149,82 @@ class UnsafeRecovery:
         covered = {remains.path for remains in replicas if remains.trusted and remains.end[1] <= catalog.index}
         return [path for path in uninformed if catalog.missing and path not in covered]
 
-    def assess_shards(self) -> Iterator[RecoveredShard]:
-        """Rebuilds each shard from the surviving data directories as a trial, and yields what can be recovered of it
-        and what may be missing, for the operator to confirm.
+    def assess_shards(self) -> list[RecoveredShard]:
+        """Rebuilds each shard from the surviving data directories as a trial, and returns what can be recovered of it
+        and what may be missing, for the operator to confirm. Shards that splits have made unnecessary are only named in
+        `notes`.
         """
-        for shard, replicas in self._shards.items():
-            with _rebuild_shard(shard, replicas, self.metadata) as (finding, _):
-                yield finding
+        claims, findings, stateless = SlotClaims(self.metadata), [], []
+        for shard in sorted(self._shards, reverse=True):
+            listed = listed_slots(self.metadata, shard)
+            if listed and not claims.unclaimed(listed):
+                self.notes.append(_replaced_note(shard))
+                continue
+            with _rebuild_shard(shard, self._shards[shard], self.metadata) as (finding, records):
+                if records is None:
+                    stateless.append(finding)
+                    continue
+                ownership = SlotOwnership.load(records)
+                slots = claims.claim(ownership, is_complete=finding.knows_phase and not finding.missing)
+                self._trials[shard] = finding
+                if ownership.phase is ShardPhase.FILLING:
+                    self.notes.append(f"shard {shard} is not used: a split was still filling it")
+                elif ownership.ranges and not slots:
+                    self.notes.append(_replaced_note(shard))
+                else:
+                    keys = finding.keys if slots == ownership.ranges else _keys_in(records, slots)
+                    parts = [finding.missing, _describe_outdated(claims.outdated(ownership, slots))]
+                    findings.append(replace(finding, slots=slots, keys=keys, missing="; ".join(filter(None, parts))))
+        for finding in stateless:
+            listed = listed_slots(self.metadata, finding.shard)
+            lost = claims.unclaimed(listed) if listed else claims.unclaimed()
+            if not lost:
+                self.notes.append(f"shard {finding.shard} is not used: no survivor has a state of it")
+            elif listed and lost != listed:
+                missing = f"the keys of the slots {', '.join(format_slots(lost))}: no survivor has a state"
+                findings.append(replace(finding, missing=missing))
+            else:
+                findings.append(finding)
+        if lost := claims.unclaimed():
+            self.notes.append(f"all keys of the slots {', '.join(format_slots(lost))} are missing")
+        return sorted(findings, key=lambda finding: finding.shard)
 
     def rebuild_states(self, agreed: Sequence[RecoveredShard]) -> Iterator[Records]:
-        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested.
+        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested. They
+        name only the slots that are taken from the shard, and a restore skips its keys in other slots.
 
         Raises: `Corruption` if a result differs from `agreed`, the trial that the operator has confirmed.
         """
-        for expected in agreed:
+        for expected in [finding for finding in agreed if finding.slots]:
             with _rebuild_shard(expected.shard, self._shards[expected.shard], self.metadata) as (finding, records):
-                if finding != expected:
+                if finding != self._trials[expected.shard]:
                     raise Corruption(
                         f"the files of shard {finding.shard} read differently now: copy them to a sound disk"
                     )
-                if records is not None:
-                    yield records
+                assert records is not None, f"shard {finding.shard} had a state in the trial"
+                replace(SlotOwnership.load(records), ranges=expected.slots).store(records)
+                yield records
+
+
+def _replaced_note(shard: ShardId) -> str:
+    """Returns the note for the operator about a shard that is not needed, because its children have survived."""
+    return f"shard {shard} is not used: it was split, and the new shards have all its slots"
+
+
+def _describe_outdated(slots: Ranges) -> str:
+    """Returns a description of the writes that are lacking where a split shard stands in for a lost child, which had
+    these `slots`. It is empty if there are none.
+    """
+    names = ", ".join(format_slots(slots))
+    return f"perhaps writes to the slots {names} since its split: their new shard is lost" if slots else ""
+
+
+def _keys_in(records: Records, slots: Ranges) -> int:
+    """Returns the number of a state's records in the `slots`, without the pages of collections."""
+    keys = (
+        key for key, _ in records.scan(TABLE_DATA, table_end(TABLE_DATA)) if namespace_of(key) not in PAGE_NAMESPACES
+    )
+    return sum(any(lo <= slot < hi for lo, hi in slots) for slot in map(slot_of_record, keys))
 
 
 @contextmanager
@@ -206,7 +271,9 @@ def _rebuild_from(
         TemporaryDirectory(prefix="raftcache-recover-") as scratch,
         closing(LmdbRecords(Path(scratch), SCRATCH)) as records,
     ):
-        salvaged = salvage(state, others, records, shard, metadata)
+        salvaged = salvage(
+            state, others, records, shard, metadata, entries_after(pieces, checkpoint.index, checkpoint.term)
+        )
         clock = None if salvaged.has_metadata else _entry_with_time(pieces, checkpoint.index)
         replay(records, salvaged, entries_after(pieces, checkpoint.index, checkpoint.term), clock=clock)
         applied, lost = AppliedState.load(records), salvaged.loss
@@ -225,6 +292,7 @@ def _rebuild_from(
             keys=applied.record_count - ShardUsage.load(records).page_records(),
             lost=lost,
             refused=state.refused,
+            knows_phase=salvaged.has_metadata,
         )
         yield finding, records
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
+from raftcache.catalog.shard_change import ClosedShard
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, PreconditionFailed
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
@@ -85,7 +86,9 @@ class DataDirectoryCheck:
         """The damaged files, each as its path and a sentence that includes the path."""
         self.replicas: list[ReplicaReport] = []
         self.unreplicated: set[ShardId] = set()
-        """The shards that have only one replica, which is on this node. It is empty if the cluster metadata is lost."""
+        """The shards that have only one replica, which is on this node, except those that a split has closed. It is
+        empty if the cluster metadata is lost.
+        """
         self._path = path
         require_data_directory(path)
         if is_in_use(path):
@@ -122,7 +125,8 @@ class DataDirectoryCheck:
                 raise Corruption(reason)
         with self._catch_damage(f"{path}/{METADATA_FILE}"), suppress(FileNotFoundError):
             shards = read_metadata(DISK, path).shards.values()
-            self.unreplicated = {each.shard for each in shards if len(each.replicas) == 1 and each.on_node(node)}
+            needed = [each for each in shards if not isinstance(each.change, ClosedShard)]
+            self.unreplicated = {each.shard for each in needed if len(each.replicas) == 1 and each.on_node(node)}
         with self._catch_damage(plan := f"{path}/{PLAN_FILE}"), suppress(FileNotFoundError):
             decode_metadata(read_file(DISK, plan), plan)
         with self._catch_damage(f"{path}/{ADDRESSES}"), suppress(FileNotFoundError):

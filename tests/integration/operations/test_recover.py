@@ -12,8 +12,11 @@ from click.testing import CliRunner, Result
 import raftcache
 from raftcache.admin.v1 import auth_pb2, auth_pb2_grpc
 from raftcache.auth.table import AuthTable
+from raftcache.cli.backup.restore import restore_requests, verify_backup
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.server.node_files import METADATA_FILE
+from raftcache.server.offline.verify import DataDirectoryCheck
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.boot_ids import BootHistory
@@ -211,3 +214,37 @@ def test_lost_users_never_give_an_open_cluster(disks: list[Path], tmp_path: Path
     assert (ExitCode.PRECONDITION, False) == (refused.exit_code, (tmp_path / "backup").exists())
     assert "access control: unknown" in refused.stdout
     assert AuthTable(enabled=True) == recovered_users(disks[0], disks[2], "--without-users")
+
+
+def test_each_slot_comes_from_the_youngest_shard(tmp_path: Path) -> None:
+    """The children are used although the metadata is older than their split. The closed parent stands in for a lost
+    one, without bringing back a key that the other has deleted.
+    """
+    disk, low, high = tmp_path / "n1" / "data", "bar", "foo"
+    with running(tmp_path, nodes=1, shards=1) as cluster, raftcache.Client(cluster.endpoints, timeout=60) as client:
+        client.put(low, b"old")
+        client.put(high, b"old")
+        older = (disk / METADATA_FILE).read_bytes()
+        split = ["shard", "split", "1", "--at", "8192", "--wait", "--endpoints", cluster.endpoints]
+        assert ExitCode.OK == CliRunner().invoke(main, split).exit_code
+        client.delete(low)
+        client.put(high, b"new")
+    replicas = {
+        report.shard: disk / "replicas" / str(report.replica) for report in DataDirectoryCheck(str(disk)).replicas
+    }
+    (disk / METADATA_FILE).write_bytes(older)
+    shutil.rmtree(replicas[0])
+
+    def outcome(location: Path) -> tuple[list[tuple[int, int, str]], list[bytes]]:
+        told = json.loads(run(disk, "--dry-run", "-o", "json").stdout)
+        assert ExitCode.OK == run(disk, "--to", location, typed=told["cluster"]).exit_code
+        (archive,) = BackupArchive.all_in(str(location))
+        manifest = verify_backup(archive)
+        blocks = [(shard.head, block) for shard in manifest.shards.values() for block in archive.read_shard(shard)]
+        values = [key.value for block in blocks for each in restore_requests(manifest, *block) for key in each.keys]
+        return [(each["shard"], each["keys"], each["missing"]) for each in told["shards"]], values
+
+    assert ([(2, 0, ""), (3, 1, "")], [b"new"]) == outcome(tmp_path / "whole")
+    shutil.rmtree(replicas[3])
+    missing = "perhaps writes to the slots 8192-16383 since its split: their new shard is lost"
+    assert ([(1, 1, missing), (2, 0, "")], [b"old"]) == outcome(tmp_path / "partial")

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.ids import ClusterId, Index, ShardId
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.partial_replay import replay
@@ -30,6 +30,7 @@ from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations import (
     Append,
+    CloseShard,
     CollectGarbage,
     Command,
     CompareAndSwap,
@@ -38,8 +39,10 @@ from raftcache.statemachine.operations import (
     Delete,
     Evict,
     GrantLease,
+    ImportRecords,
     Increment,
     OpenSession,
+    OpenShard,
     Operation,
     OptimisticCommit,
     Put,
@@ -51,6 +54,8 @@ from raftcache.statemachine.operations import (
     Transaction,
     TtlKind,
 )
+from raftcache.statemachine.operations.internal.split import NamespaceTotals
+from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Eviction, Namespace, QuotaShare
 from raftcache.statemachine.verification import verify
 from raftcache.storage.lmdb.damaged_file import TreeRoot
@@ -77,13 +82,17 @@ def value(key: bytes, version: str = "first") -> bytes:
 class Replica:
     """A state machine on LMDB that keeps its log, and can leave a copy of its file behind."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, is_filling: bool = False) -> None:
         self.directory = directory
         self.records = LmdbRecords(directory, CONFIG)
-        StateMachine.create(self.records, shard=SHARD, ranges=ALL_SLOTS, index=Index(1), term=TERM, configuration=b"")
+        ranges, phase = ((), ShardPhase.FILLING) if is_filling else (ALL_SLOTS, ShardPhase.OPEN)
+        StateMachine.create(
+            self.records, shard=SHARD, ranges=ranges, index=Index(1), term=TERM, configuration=b"", phase=phase
+        )
         self.machine = StateMachine(self.records, KvLimits())
         self.log: list[LogEntry] = []
-        self.run(OpenSession(), *(Put(key, value(key)) for key in KEYS))
+        if not is_filling:
+            self.run(OpenSession(), *(Put(key, value(key)) for key in KEYS))
 
     def run(self, *operations: Operation, sequence: int = 0) -> None:
         """Applies the operations as one entry, in the first session if there is a `sequence` number."""
@@ -104,13 +113,17 @@ class Replica:
     def copy(self) -> str:
         return shutil.copy(self.directory / DATA_FILE, tempfile.mkdtemp(dir=self.directory))
 
-    def recover(self, state: StateFile, *others: StateFile, knows_time: bool = True) -> tuple[Values, KeyLoss]:
+    def recover(
+        self, state: StateFile, *others: StateFile, knows_time: bool = True, metadata: ClusterMetadata | None = None
+    ) -> tuple[Values, KeyLoss]:
         """Salvages `state` and replays the log. Asserts that each saved key is right and each missing one is named."""
         index = state.checkpoint.index
         with closing(LmdbRecords(Path(tempfile.mkdtemp(dir=self.directory)), CONFIG)) as records:
-            salvaged = salvage(state, others, records, SHARD, ClusterMetadata(ClusterId(1), 0))
+            entries = [entry for entry in self.log if entry.index > index]
+            salvaged = salvage(state, others, records, SHARD, metadata or ClusterMetadata(ClusterId(1), 0), entries)
             clock = self.log[0] if knows_time else None
-            replay(records, salvaged, [entry for entry in self.log if entry.index > index], clock=clock)
+            replay(records, salvaged, entries, clock=clock)
+            self.recovered = SlotOwnership.load(records)
             check_pages(StateMachine(records, KvLimits()))
             report, saved, loss = verify(records), values_in(records), salvaged.loss
         assert ([], self.machine.applied_index) == (report.problems, report.applied_index)
@@ -446,3 +459,50 @@ def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, da
     saved, loss = replica.recover(state)
     assert {b"whole"} == saved.keys() - set(KEYS)
     assert (lost, [] if lost else stored(b"broken"), 1 - lost) == (loss.count, loss.keys, loss.unproven_keys)
+
+
+@pytest.mark.parametrize("closes_first", [True, False])
+def test_damaged_parent_stays_closed_and_refuses_later_writes(replica: Replica, closes_first: bool) -> None:
+    """The writes behind the entry that closed a shard were refused, and the replay of a damaged state omits them too."""
+    state = None if closes_first else replica.checkpoint()
+    replica.run(CloseShard(ShardId(2), 100, replica.machine.applied_index))
+    state = state or replica.checkpoint()
+    replica.run(Put(KEYS[0], b"refused"))
+    flip_in(state, value(KEYS[50])[:20])
+    saved, _ = replica.recover(state)
+    assert ({KEYS[50]}, replica.machine.ownership) == (set(KEYS) - saved.keys(), replica.recovered)
+
+
+@pytest.mark.parametrize(
+    ("copied", "damaged", "opens", "lost"),
+    [
+        (100, value(KEYS[50])[:20], True, 1),
+        (100, OWNERSHIP_KEY, True, 100),
+        (0, OWNERSHIP_KEY, True, 0),
+        (0, OWNERSHIP_KEY, False, 0),
+    ],
+    ids=["a key", "the phase", "the phase of the first state", "never opened"],
+)
+def test_damaged_child_is_filled_from_its_log(
+    replica: Replica, tmp_path: Path, copied: int, damaged: bytes, opens: bool, lost: int
+) -> None:
+    """A checkpoint from the middle of a split's copy gives an open shard only if its log opens it, whatever the cluster
+    metadata says.
+    """
+    replica.machine.flush()
+    keys, records = map(list, zip(*replica.records.scan(b"D", b"E"), strict=True))
+    revision, batches = replica.machine.revision, [slice(copied), slice(copied, None)][not copied :]
+    imports = [ImportRecords(TERM, at + 1, revision, keys[part], records[part]) for at, part in enumerate(batches)]
+    child = Replica(Path(tempfile.mkdtemp(dir=tmp_path)), is_filling=True)
+    with closing(child.records):
+        if copied:
+            child.run(imports[0])
+        state = child.checkpoint()
+        child.run(imports[-1])
+        if opens:
+            totals = [NamespaceTotals(0, 0, 0, 0, 0)]
+            child.run(OpenShard(ShardId(7), ALL_SLOTS[0], ALL_SLOTS[0], revision, 0, FIRST_ALLOCATION, totals))
+        flip_in(state, damaged)
+        listed = ClusterMetadata(ClusterId(1), 5, shards={SHARD: ShardMetadata(SHARD, ALL_SLOTS, ())})
+        saved, _ = child.recover(state, metadata=listed)
+    assert (len(KEYS) - lost, ALL_SLOTS if opens else ()) == (len(saved), child.recovered.ranges)

@@ -1,0 +1,127 @@
+"""Decides which shard supplies each slot when `raftcache recover` finds both a split shard and its children.
+
+    parent      closed, or open at a survivor that lags     used only for the slots that no open child has
+    child       open or closed                              preferred to its parent
+    child       filling                                     never used: its copy may be incomplete
+
+Rules of this file:
+- The shards' own states decide, because the cluster metadata of the survivors may be older or newer than a split.
+- A child has a higher id than its parent, and shards that are not related have no slot in common. So the youngest shard
+  of a slot is the one with the highest id.
+"""
+
+from collections.abc import Collection, Iterable
+from itertools import groupby
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.shard_change import ClosedShard, NewShard
+from raftcache.ids import ShardId, Slot
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.statemachine.codec import PutRun, decode_batch
+from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.operations import ImportRecords, OpenShard
+from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
+
+Ranges = tuple[tuple[Slot, Slot], ...]
+"""Half-open ranges `[lo, hi)` of slots, ascending."""
+
+
+class SlotClaims:
+    """The slots that no recovered shard supplies yet. The shards must claim theirs from the youngest to the oldest."""
+
+    def __init__(self, metadata: ClusterMetadata) -> None:
+        self._metadata = metadata
+        self._free = set(range(SLOT_COUNT))
+        self._never_opened: set[ShardId] = set()
+        """The new shards of which it is proven that they have accepted no write."""
+
+    def unclaimed(self, ranges: Ranges = ((Slot(0), Slot(SLOT_COUNT)),)) -> Ranges:
+        """Returns the part of `ranges`, by default of all slots, that no shard has claimed."""
+        return ranges_of(self._free.intersection(_slots_in(ranges)))
+
+    def claim(self, ownership: SlotOwnership, *, is_complete: bool) -> Ranges:
+        """Returns the slots that the shard with this `ownership` supplies: those that it has or had, and that no younger
+        shard has claimed. `is_complete` says that the shard is proven to have all its committed entries.
+        """
+        if ownership.phase is ShardPhase.FILLING and is_complete:
+            self._never_opened.add(ownership.shard)
+        ranges = self.unclaimed(ownership.ranges)
+        self._free.difference_update(_slots_in(ranges))
+        return ranges
+
+    def outdated(self, ownership: SlotOwnership, supplied: Ranges) -> Ranges:
+        """Returns those of the slots that a shard has `supplied` in which writes may be missing because it was split,
+        and the new shard that has accepted them is lost.
+        """
+        if ownership.phase is ShardPhase.CLOSED:
+            ((lo, hi),), first, at = ownership.ranges, ownership.split, ownership.split_at
+            halves = [(first, (lo, at)), (first + 1, (at, hi))]
+            served = tuple([slots for child, slots in halves if child not in self._never_opened])
+            return ranges_of(_slots_in(supplied) & _slots_in(served))
+        listed = self._metadata.shards.get(ownership.shard)
+        is_closed = (
+            ownership.shard < self._metadata.next_shard if listed is None else isinstance(listed.change, ClosedShard)
+        )
+        return supplied if is_closed or supplied != ownership.ranges else ()
+
+
+def listed_slots(metadata: ClusterMetadata, shard: ShardId) -> Ranges:
+    """Returns the slots that the shard has according to `metadata`, or had until it was split. They are empty if the
+    shard is not listed, or is listed as new.
+    """
+    listed = metadata.shards.get(shard)
+    if listed is None:
+        return ()
+    return (listed.change.slots,) if isinstance(listed.change, ClosedShard) else listed.ranges
+
+
+def infer_ownership(
+    shard: ShardId,
+    metadata: ClusterMetadata,
+    entries: Iterable[LogEntry],
+    used_slots: Collection[int],
+    *,
+    is_first: bool,
+) -> SlotOwnership:
+    """Returns the slots and the phase of a checkpoint that has lost its own record of them, as far as the cluster's
+    `metadata` and the log `entries` after the checkpoint tell. `used_slots` are those in which it has records, and
+    `is_first` says that it is the shard's initial state.
+
+    A shard that may never have opened counts as filling. A closed one counts as open, as it was before.
+    Raises: `Corruption` if an entry cannot be decoded.
+    """
+    filling, is_child = SlotOwnership(shard, (), ShardPhase.FILLING), False
+    for entry in entries:
+        for part in decode_batch(entry.data)[1] if entry.kind is EntryKind.COMMANDS else []:
+            operation = None if isinstance(part, PutRun) else part.operation
+            if isinstance(operation, OpenShard):
+                # Only the initial state can be replayed exactly. In a later one, the keys that are still to be copied
+                # are named as lost, and the others are right.
+                return filling if is_first else SlotOwnership(shard, (operation.slots,))
+            is_child = is_child or isinstance(operation, ImportRecords)
+    listed = metadata.shards.get(shard)
+    if is_first:
+        closed = [each.change for each in metadata.shards.values() if isinstance(each.change, ClosedShard)]
+        is_child = is_child or any(0 <= shard - change.first_child <= 1 for change in closed)
+    if is_child or (bool(metadata.epoch) if listed is None else isinstance(listed.change, NewShard)):
+        return filling
+    if listed is None and used_slots:
+        # More slots could hide those of another shard.
+        return SlotOwnership(shard, ((Slot(min(used_slots)), Slot(max(used_slots) + 1)),))
+    return SlotOwnership(shard, listed_slots(metadata, shard))
+
+
+def ranges_of(slots: Iterable[int]) -> Ranges:
+    """Returns the `slots` as the fewest half-open ranges."""
+    runs = [list(run) for _, run in groupby(enumerate(sorted(slots)), key=lambda each: each[1] - each[0])]
+    return tuple([(Slot(run[0][1]), Slot(run[-1][1] + 1)) for run in runs])
+
+
+def format_slots(ranges: Ranges) -> list[str]:
+    """Returns each of the half-open `ranges` as text for operators, with its first and last slot: `7` or `0-8191`."""
+    return [str(lo) if hi == lo + 1 else f"{lo}-{hi - 1}" for lo, hi in ranges]
+
+
+def _slots_in(ranges: Ranges) -> set[int]:
+    """Returns all slots of the half-open `ranges`."""
+    return {slot for lo, hi in ranges for slot in range(lo, hi)}
