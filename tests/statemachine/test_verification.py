@@ -110,7 +110,7 @@ def test_a_rolled_back_page_of_hashes_is_found(shard: Shard) -> None:
     """`verify` finds a page of hashes whose count is wrong."""
     key = page_key(slot_of(b"key3") // 64)
     page = bytearray((shard.records.get(key) or b"")[:-4])
-    page[1 + slot_of(b"key3") % 64 * 24 + 7] += 1
+    page[1 + slot_of(b"key3") % 64 * 24 + 11] += 1
     shard.records.put(key, seal(key, bytes(page)))
     assert not verify(shard.records).ok
 
@@ -152,17 +152,20 @@ def test_the_hash_is_what_it_is_defined_as(shard: Shard) -> None:
 
 
 def test_a_page_of_hashes_is_its_slots_one_after_the_other(shard: Shard) -> None:
-    """A stored page of hashes is a version byte, then 8 bytes of count and 16 of hash for each of 64 slots."""
+    """A stored page of hashes is a version byte, then 8 bytes of size, 4 of count and 12 of hash for each of 64 slots."""
     for number in range(200):
         shard.one(Put(b"key-%d" % number, b"v"))
     shard.machine.flush()
     hashes = shard.machine._keys.hashes
     pages = list(shard.records.scan(TABLE_HASHES, table_end(TABLE_HASHES)))
     assert pages
+    sizes = hashes.sizes(0)
     for key, record in pages:
         first = int.from_bytes(key[1:], "big") * 64
-        slots = [hashes.of(Slot(slot)) for slot in range(first, first + 64)]
-        expected = b"\1" + b"".join(count.to_bytes(8, "big") + total.to_bytes(16, "big") for count, total in slots)
+        slots = [(sizes.get(slot, 0), *hashes.of(Slot(slot))) for slot in range(first, first + 64)]
+        expected = b"\1" + b"".join(
+            size.to_bytes(8) + count.to_bytes(4) + sum_.to_bytes(12) for size, count, sum_ in slots
+        )
         assert expected == unseal(key, record)
 
 

@@ -1,10 +1,10 @@
-"""Finds the slot at which a shard's records, or its recent requests, divide most evenly.
+"""Finds the slot at which a shard's records, its bytes or its recent requests divide most evenly.
 
-The state machine counts the records of each slot, so no data is read. The requests are sampled at every replica
-(`SlotSampler`), because followers serve reads too, and the leader adds up the samples.
+The state machine counts the records and bytes of each slot, so no data is read. The requests are sampled at every
+replica (`SlotSampler`), because followers serve reads too, and the leader adds up the samples.
 
-Caveats: records are counted and not weighed, so a slot with large values counts for too little. A replica's samples
-cover between one and two periods, so one replica's requests may weigh up to twice as much as another's.
+Caveat: a replica's samples cover between one and two periods, so one replica's requests may weigh up to twice as much
+as another's.
 """
 
 from bisect import bisect_left, bisect_right
@@ -25,23 +25,25 @@ PERIOD_TICKS: Final = 300
 """The length of one sampling period, which is 30 s with the default tick."""
 SAMPLES_MIN: Final = 32
 """The fewest samples from which a split point is chosen. They stand for about 1,000 operations."""
+KEY_BYTES: Final = 48
+"""The bytes that are assumed for a record's key and for its entry in a page of the database."""
 
 
 class SplitPoint(Struct, frozen=True):
-    """The slot at which a shard's records or requests divide most evenly, and how evenly that is."""
+    """The slot at which a shard's records, bytes or requests divide most evenly, and how evenly that is."""
 
     at: Slot
     """The first slot of the upper half. For a shard with only one slot, which cannot be split, it is that slot."""
     lower_percent: int
     """The share of the slots below `at`."""
     top_slot: Slot
-    """The slot with the most records or requests."""
+    """The slot with the most records, bytes or requests."""
     top_slot_percent: int
     """The share of `top_slot`, or 0 if there are no records."""
 
 
 class SplitPoints(Struct, frozen=True):
-    """Where the shard with the slots `[lo, hi)` is best split, by its records and by its load."""
+    """Where the shard with the slots `[lo, hi)` is best split, by its records, by its load and by its size."""
 
     lo: Slot
     hi: Slot
@@ -51,6 +53,7 @@ class SplitPoints(Struct, frozen=True):
     by_keys: SplitPoint
     by_load: SplitPoint | None
     """The point that halves the requests of the last 30 to 60 s, or None if there were too few to tell."""
+    by_size: SplitPoint
 
 
 SPLIT_POINTS: Final = Rpc(101, ShardId, SplitPoints | None, timeout_ms=2000)
@@ -132,4 +135,5 @@ class SplitPointFinder:
             state_bytes=replica.space.state_bytes,
             by_keys=halve(machine.table.hashes.counts(), lo=lo, hi=hi),
             by_load=halve(samples, lo=lo, hi=hi) if samples.total() >= SAMPLES_MIN else None,
+            by_size=halve(machine.table.hashes.sizes(KEY_BYTES), lo=lo, hi=hi),
         )

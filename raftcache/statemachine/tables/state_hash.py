@@ -2,7 +2,8 @@
 
 It is the sum modulo 2^128 of the 64-bit checksums of all key records. A sum does not depend on order, so each write
 updates it with one subtraction and one addition. It is kept *per slot*, with a record count. So a split can pass sums
-on without a scan, and a mismatch can be narrowed down to a slot.
+on without a scan, and a mismatch can be narrowed down to a slot. The size of each slot's records is kept beside them, so
+that a split can halve a shard's bytes.
 
 The sums are stored in pages of 64 slots. 1,000 random puts touch nearly 1,000 slots but at most 256 pages, and a full
 flush writes 256 records of 1.5 KiB instead of 16,384 small ones.
@@ -33,10 +34,13 @@ HASH_MASK = (1 << 128) - 1
 
 PAGE_SLOTS: Final = 64
 PAGE_VERSION = 1
-_PAGE = Struct(">B" + "Q16s" * PAGE_SLOTS)
-"""The body of a stored hash page: a version, then each slot's record count and sum of hashes."""
-_SLOT = Struct(">Q12sI")
-"""One slot in a stored hash page: its record count, and the high 96 and low 32 bits of its sum."""
+_PAGE = Struct(">B" + "qI12s" * PAGE_SLOTS)
+"""The body of a stored hash page: a version, then each slot's size, record count and sum of hashes."""
+_SLOT = Struct(">qIQI")
+"""One slot in a stored hash page: its size, its record count, and the high 64 and low 32 bits of its sum."""
+_SUM_BYTES: Final = 12
+"""The size of a slot's stored sum. It holds the sum of 2^32 checksums, and no node has the memory for so many records."""
+_SUM_MASK = (1 << 96) - 1
 _LOW_BITS: Final = 0xFFFF_FFFF
 _EMPTY_PAGE = bytes([PAGE_VERSION]) + bytes(_PAGE.size - 1)
 
@@ -46,7 +50,7 @@ assert SLOT_COUNT // PAGE_SLOTS <= 1 << 16, "a page's number has two bytes in it
 
 @dataclass(slots=True)
 class SlotHash:
-    """The number of records in one slot, and the sum of their checksums.
+    """The number of records in one slot, the sum of their checksums, and their size.
 
     The high and low 32 bits are summed separately. Compiled code then adds machine words, instead of allocating a big
     integer for each write.
@@ -55,16 +59,20 @@ class SlotHash:
     count: int = 0
     high: int = 0
     low: int = 0
+    size: int = 0
+    """The bytes of the records, without their keys."""
 
     def add(self, record: bytes) -> None:
         """Counts a new record, and adds its checksum to the sum."""
         self.count += 1
+        self.size += len(record)
         self.high += _u32(record, -8)
         self.low += _u32(record, -4)
 
     def subtract(self, record: bytes) -> None:
         """Takes a removed record out of the count and the sum. Its checksum must have been verified."""
         self.count -= 1
+        self.size -= len(record)
         self.high -= _u32(record, -8)
         self.low -= _u32(record, -4)
 
@@ -111,9 +119,7 @@ class StateHash:
         if not page.touched:
             page.touched = True
             if number in self._frozen:
-                self._frozen[number] = [
-                    SlotHash(slot_hash.count, slot_hash.high, slot_hash.low) for slot_hash in page.slots
-                ]
+                self._frozen[number] = [SlotHash(each.count, each.high, each.low, each.size) for each in page.slots]
         return page.slots[slot % PAGE_SLOTS]
 
     def prefetch(self, slots: list[Slot]) -> None:
@@ -162,6 +168,15 @@ class StateHash:
         """Returns the number of records in each slot that has any, by slot."""
         return {
             number * PAGE_SLOTS + at: slot_hash.count
+            for number, page in self._written()
+            for at, slot_hash in enumerate(page.slots)
+            if slot_hash.count
+        }
+
+    def sizes(self, overhead_bytes: int) -> dict[int, int]:
+        """Returns the bytes of the records in each slot that has any, by slot. Each counts with `overhead_bytes` more."""
+        return {
+            number * PAGE_SLOTS + at: slot_hash.size + overhead_bytes * slot_hash.count
             for number, page in self._written()
             for at, slot_hash in enumerate(page.slots)
             if slot_hash.count
@@ -243,7 +258,7 @@ class StateHash:
                 raise damaged_record_error(key, record, "is no page of hashes")
             state._stored[page] = None
             slots = _SLOT.iter_unpack(body[1:])
-            state._pages[page] = HashPage([SlotHash(count, int.from_bytes(high), low) for count, high, low in slots])
+            state._pages[page] = HashPage([SlotHash(count, high, low, size) for size, count, high, low in slots])
         return state
 
 
@@ -271,8 +286,9 @@ def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
                     f"slot {slot} has {count} records, and their hash is {total:#x}: what was replaced or deleted was not what "
                     "had been written; this replica rebuilds from checkpoint and log, or from its peers"
                 )
-    hashes = [total.to_bytes(HASH_BYTES, "big") for total in sums]
-    return _PAGE.pack(PAGE_VERSION, *chain.from_iterable(zip(counts, hashes, strict=True)))
+    hashes = [(total & _SUM_MASK).to_bytes(_SUM_BYTES, "big") for total in sums]
+    sizes = [slot_hash.size for slot_hash in slot_hashes]
+    return _PAGE.pack(PAGE_VERSION, *chain.from_iterable(zip(sizes, counts, hashes, strict=True)))
 
 
 def page_key(page: int) -> bytes:

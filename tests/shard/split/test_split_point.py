@@ -64,13 +64,14 @@ def test_batch_is_sampled_as_its_puts_and_forgotten_after_two_periods() -> None:
 def test_leader_reports_its_records_and_the_reads_of_its_followers() -> None:
     """Only the leader responds. It has a point by load once enough requests were served, at whichever replica."""
     nodes = SplitCluster()
-    for key in (LOW_KEY, HIGH_KEY):
-        nodes.put(nodes[2], key)
+    nodes.put(nodes[2], LOW_KEY)
+    nodes.put(nodes[2], HIGH_KEY, bytes(10_000))
     nodes.tick(2)
     points = ask(nodes, nodes[2])
     assert isinstance(points, SplitPoints)
     assert (0, SLOT_COUNT, 2, None) == (points.lo, points.hi, points.records, points.by_load)
     assert SplitPoint(MIDDLE, 50, slot_of(LOW_KEY), 50) == points.by_keys
+    assert SplitPoint(MIDDLE, 1, slot_of(HIGH_KEY), 99) == points.by_size
     assert ask(nodes, nodes[3]) is None
     assert ask(nodes, nodes[2], ShardId(99)) is None
 

@@ -22,6 +22,18 @@ def test_flush_writes_a_page_as_it_was_when_the_flush_began() -> None:
     assert (3, 3 * HASH) == StateHash.load(records).of(SLOT)
 
 
+def test_size_of_a_slot_follows_its_records_across_a_restart() -> None:
+    """A slot's size counts added and removed records, and is stored as it was when the flush began."""
+    hashes, records = StateHash(), MemoryRecords()
+    for record in (RECORD, bytes(100) + RECORD):
+        hashes.touch(SLOT).add(record)
+    hashes.touch(SLOT).subtract(RECORD)
+    hashes.begin_flush()
+    hashes.touch(SLOT).add(RECORD)
+    assert hashes.flush_some(records, 1)
+    assert {SLOT: 100 + len(RECORD) + 5} == StateHash.load(records).sizes(5)
+
+
 def test_loaded_pages_are_withdrawn_until_the_next_flush() -> None:
     """Pages of hashes that were loaded at a restart can be deleted from the records, and the next flush restores
     them.
