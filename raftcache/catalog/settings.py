@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from raftcache.config.quantities import TIB, format_duration, format_size, parse_duration, parse_size
+from raftcache.config.quantities import GIB, MIB, TIB, format_duration, format_size, parse_duration, parse_size
 from raftcache.errors import InvalidRequest
 
 MINUTE_MS: Final = 60_000
@@ -51,6 +51,10 @@ class ClusterSettings:
     """
     balance_pin_ms: int = DAY_MS
     """How long balancing leaves a shard's replicas alone after an operator has placed one of them."""
+    split: bool = True
+    """Whether shards are split automatically: by size, by load, and for nodes that lead none."""
+    split_size_bytes: int = 2 * GIB
+    """The size above which a shard is split automatically. It bounds what one replica move or rebuild copies."""
     split_retention_ms: int = 10 * MINUTE_MS
     """How long a shard that was split is kept. It tells clients whether their last writes to it took effect, and has
     the changes that slow watchers still need. Its data takes disk space for as long.
@@ -123,6 +127,8 @@ SETTINGS: Final = {
     "balance.leaders": _SettingFormat("balance_leaders"),
     "balance.after": _SettingFormat("balance_after_ms", "ms", 1_000, DAY_MS),
     "balance.pin": _SettingFormat("balance_pin_ms", "ms", 0, YEAR_MS),
+    "split": _SettingFormat("split"),
+    "split.size": _SettingFormat("split_size_bytes", "bytes", MIB, TIB),
     "split.retention": _SettingFormat("split_retention_ms", "ms", 1_000, DAY_MS),
     "jobs.moves-max": _SettingFormat("jobs_moves_max", "", 0, 256),
     "jobs.bytes-per-second": _SettingFormat("jobs_bytes_per_second", "bytes", 0, TIB),

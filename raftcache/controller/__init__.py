@@ -5,7 +5,7 @@
 - `node_replacement`: replaces a member automatically when a new node appears with its name and address.
 - `quota_allocator`: sends the list of namespaces to the shards, each with its share of the namespaces' limits.
 - `quota_shares`: the arithmetic that divides one limit over the shards.
-- `balancer`: rebuilds lost replicas, and spreads replicas and leaders evenly over the nodes.
+- `balancer`: rebuilds lost replicas, spreads replicas and leaders evenly over the nodes, and decides on splits.
 
 Every write is a compare-and-swap, on the cluster metadata or on a shard's quota shares. So a deposed leader does no
 harm, and a new one has nothing to recover. Quota shares are not in the cluster metadata: they change too often, and a

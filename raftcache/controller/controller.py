@@ -31,7 +31,7 @@ class ControllerParts:
     node_replacement: NodeReplacement
     quota_allocator: QuotaAllocator
     balancer: Balancer | None = None
-    """The balancer, or None while healing and balancing are off and no job is open."""
+    """The balancer, or None while healing, balancing and automatic splits are off and no job is open."""
 
 
 class Controller:
@@ -88,6 +88,10 @@ class Controller:
         """
         return self.parts.balancer.notices if self.parts and self.parts.balancer else []
 
+    def split_notices(self) -> list[str]:
+        """Returns messages for `raftcache status` about shards that are too large or too hot, and cannot be split."""
+        return self.parts.balancer.splits.notices if self.parts and self.parts.balancer else []
+
     def stalled_jobs(self) -> list[int]:
         """Returns the ids of the open jobs that have made no progress for a long time. It works on every node."""
         now_ms = self._env.clock.wall_ms()
@@ -125,12 +129,12 @@ class Controller:
 
     def _tick_balancer(self, parts: ControllerParts) -> None:
         """Lets the balancer do its periodic work, and creates it if necessary. The balancer is stopped instead while
-        automatic repair and balancing are switched off and no job needs its load reports.
+        automatic repair, balancing and splits are switched off and no job needs its load reports.
         """
         metadata = self._registry.metadata
         settings = metadata.settings
         # Open jobs need the load reports even if healing and balancing are off.
-        if settings.heal or settings.balance or settings.balance_leaders or metadata.open_jobs():
+        if settings.heal or settings.balance or settings.balance_leaders or settings.split or metadata.open_jobs():
             parts.balancer = parts.balancer or Balancer(self._env, self._registry, self._metadata, self._away_ms)
             parts.balancer.tick()
         elif parts.balancer is not None:

@@ -157,6 +157,7 @@ def node_status(
     notices = dict.fromkeys(engine.backups.notices(), "node_notice")
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
+    notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
     return NodeStatus(
         version=version,
         build=build,

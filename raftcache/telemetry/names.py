@@ -156,6 +156,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "All up-to-date voters of a shard were down: its time has advanced by wall clocks.",
     ),
     "membership_changed": (EventLevel.INFO, "A configuration of a group was committed."),
+    "split_blocked": (EventLevel.WARNING, "A shard is too large or too hot, and `reason` says why it is not split."),
     "split_copy_started": (EventLevel.INFO, "A leader has begun to copy its shard into the two new shards of a split."),
     "split_closed": (EventLevel.INFO, "A split has closed a shard, whose writes had waited for `paused_ms` by then."),
     "split_aborted": (EventLevel.WARNING, "An attempt to split a shard was given up. The shard is unchanged."),

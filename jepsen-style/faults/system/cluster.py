@@ -100,6 +100,7 @@ class Cluster:
         request = admin_pb2.InitRequest(peer_addresses=[node.peer_address for node in self.nodes], shards=self.shards)
         await self.admin(self.nodes[0]).Init(request, timeout=60)
         await self.wait_serving()
+        await self.set("split", "off")  # Only a nemesis changes the number of shards.
 
     async def start_all(self) -> None:
         """Resumes or restarts every member, and waits until all listen."""

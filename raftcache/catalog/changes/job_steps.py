@@ -443,7 +443,8 @@ class JobStepper:
         eligible = [
             node for node in self._eligible_nodes if node not in blocked and self._budget.fits(spec.shard, node)
         ]
-        placement = place_children(metadata, parent, eligible)
+        preferred = [node for node in eligible if node not in self._conditions.last_resorts]
+        placement = place_children(metadata, parent, preferred) or place_children(metadata, parent, eligible)
         if placement is None:
             return replace(
                 job, note=f"active nodes on {len(parent.voters())} hosts, with space for a copy of the shard"

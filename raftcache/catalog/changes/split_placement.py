@@ -30,17 +30,22 @@ def place_children(
     leaders = Counter([shard.replicas[0].node for shard in lasting])
     replicas = Counter([placed.node for shard in lasting for placed in shard.replicas])
     localities = {node.node: node.locality for node in metadata.nodes.values()}
+    if not eligible:
+        return None
+    # Both leaders are counted first, so that the second one's node does not also get a follower that another could take.
     placement: list[list[NodeId]] = []
     for _ in range(2):
-        nodes = sorted(eligible, key=lambda node: (leaders[node], replicas[node], node))[:1]
-        while nodes and len(nodes) < len(own):
-            node = choose_node(localities, {node: replicas[node] for node in eligible}, beside=nodes)
+        leader = min(eligible, key=lambda node: (leaders[node], replicas[node], node))
+        leaders[leader] += 1
+        replicas[leader] += 1
+        placement.append([leader])
+    for nodes in placement:
+        while len(nodes) < len(own):
+            # Of nodes with equally many replicas, one that leads nothing goes last: a later split will give it a leader.
+            ranks = {node: 2 * replicas[node] + (not leaders[node]) for node in eligible}
+            node = choose_node(localities, ranks, beside=nodes)
             if node is None:
                 return None
             nodes.append(node)
-        if not nodes:
-            return None
-        leaders[nodes[0]] += 1
-        replicas.update(nodes)
-        placement.append(nodes)
+            replicas[node] += 1
     return placement

@@ -10,6 +10,8 @@
 - `cluster_view`: the planner's input and its decisions, as plain data.
 - `convert`: builds that input from the cluster metadata, and applies the decisions to it.
 - `planner`: decides which replicas and leaders to move.
+- `split_policy`: decides which shard the cluster splits by itself, and where.
+- `auto_split`: gathers what that decision needs, and submits the split.
 - `score`: the one number by which the planner compares the load of nodes.
 
 Design:

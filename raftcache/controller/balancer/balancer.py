@@ -10,7 +10,7 @@ Rules of this file:
 - requests are served between two slices of planning.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -18,8 +18,9 @@ from typing import Final
 from raftcache.catalog.changes.disk_space import SpaceUsage
 from raftcache.catalog.jobs import Job
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.controller.balancer.auto_split import AutoSplitter
 from raftcache.controller.balancer.cluster_stats import ClusterStats
-from raftcache.controller.balancer.cluster_view import CancelMove, CannotAct, MoveReplica, PreferLeader
+from raftcache.controller.balancer.cluster_view import CancelMove, CannotAct, MoveReplica, NodeHealth, PreferLeader
 from raftcache.controller.balancer.convert import (
     BY_PLANNER,
     apply_decisions,
@@ -84,7 +85,7 @@ class _Plan:
 class Balancer:
     """Keeps replicas and leaders spread evenly over the nodes, and replaces the replicas of dead nodes. It periodically
     collects load reports from all nodes, plans replica moves and leader changes, and writes them to the cluster
-    metadata.
+    metadata. Each round also lets `splits` decide on automatic splits.
 
     An instance lives for at most one term in which this node leads the catalog (shard 0, which stores that metadata).
     """
@@ -110,6 +111,9 @@ class Balancer:
         self._registry = registry
         self._metadata = metadata
         self._stats = ClusterStats(away_ms)
+        self.splits = AutoSplitter(env, metadata, self._stats)
+        self._is_balanced = False
+        """Whether the last round found nothing to do, although no job, operator or unproven node held it up."""
         self._passed_ms = 0
         """The time since the last balancing round began."""
         self._in_round = False
@@ -146,6 +150,7 @@ class Balancer:
         # Any error counts as silence: a node that cannot report cannot serve either.
         reports = {node: each if isinstance(each, LoadReport) else None for node, each in outcomes.items()}
         self._stats.record_round(reports, passed_ms, self._registry.metadata.settings)
+        self._stats.forget_unserved(self._registry.metadata)
         self._env.scheduler.call_soon(partial(self._begin_planning, passed_ms))
 
     def _begin_planning(self, passed_ms: int) -> None:
@@ -154,6 +159,8 @@ class Balancer:
 
         `passed_ms` is the time since the previous round.
         """
+        if self._stopped:
+            return
         metadata, stats = self._registry.metadata, self._stats
         jobs = [job for _, job in sorted(metadata.jobs.items()) if job.origin.by != BY_PLANNER]
         before, self._operator_activity = self._operator_activity, (sorted(metadata.nodes), jobs)
@@ -169,6 +176,11 @@ class Balancer:
         }
         self.receivers = ReceiverInfo(last_resorts(stats), blocked, reported_space(stats), failing)
         self._busy = any(shard.moving is not None for shard in view.shards)
+        is_splitting = self.splits.run_round(metadata, view, passed_ms, is_balanced=self._is_balanced)
+        view = replace(view, is_splitting=is_splitting)
+        is_steady = all(node.health in (NodeHealth.STEADY, NodeHealth.DEAD) for node in view.nodes.values())
+        is_free = is_steady and not operator_active and not metadata.open_jobs()
+        self._is_balanced = is_free and (self._is_balanced or not is_splitting)
         self._env.scheduler.call_soon(partial(self._plan_slice, _Plan(metadata, plan(view))))
 
     def _plan_slice(self, planned: _Plan) -> None:
@@ -197,7 +209,7 @@ class Balancer:
                 self._env.observer.event("balancer_blocked", reason=reason)
         self.notices, self._in_round = planned.notices, bool(planned.steps)
         if planned.steps:
-            self._busy = True
+            self._busy, self._is_balanced = True, False
             now_ms = self._env.clock.wall_ms()
             transform = partial(apply_decisions, steps=planned.steps, seen=planned.seen, now_ms=now_ms)
             self._metadata.update(transform, partial(self._on_written, planned))

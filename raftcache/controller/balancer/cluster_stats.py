@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.controller.balancer.cluster_view import NodeHealth
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
 """The number of consecutive bad rounds of load reports after which a node or link has failed. A single one may be a
@@ -172,6 +173,13 @@ class ClusterStats:
             if report is not None:
                 for led in report.led_shards:
                     self._measure(led, report.at_ms, settings.balance_after_ms)
+
+    def forget_unserved(self, metadata: ClusterMetadata) -> None:
+        """Forgets the shards that a split is filling, has closed or has removed. Their sizes and request rates say
+        nothing about what clients use.
+        """
+        served = metadata.owners()
+        self.shards = {shard: each for shard, each in self.shards.items() if shard in served or shard == CATALOG_SHARD}
 
     def broken_links(self) -> dict[NodeId, set[NodeId]]:
         """Returns, for each node with a broken link, the live nodes at the other ends. A link is broken if either

@@ -41,6 +41,8 @@ class NodeView:
     suspect: bool = False
     """Whether a replica failed on this node recently. If so, the node gets replicas only if no other node can take
     them."""
+    cpu_percent: int = 0
+    """The CPU time that the node has used lately, in per cent of one core."""
 
     @property
     def responsive(self) -> bool:
@@ -122,6 +124,8 @@ class ShardView:
     """The nodes that respond, but whose voter of this shard has been stopped for `heal.after`."""
     blocked: dict[NodeId, str] = field(default_factory=dict)
     """The live nodes to which the shard's leader cannot copy a replica, each with the reason in words."""
+    slots: int = 0
+    """The number of the shard's slots."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -131,7 +135,12 @@ class ClusterView:
     settings: ClusterSettings
     nodes: dict[NodeId, NodeView]
     shards: list[ShardView]
+    """The catalog and the shards that serve slots, without those that a split is filling or has closed."""
     operator_active: bool = False
     """Whether an operator is changing the cluster or did so recently. Balancing waits meanwhile, and healing does
     not.
+    """
+    is_splitting: bool = False
+    """Whether a split is running or expected soon. It places its new shards on the emptiest nodes, so replicas are not
+    moved there meanwhile.
     """

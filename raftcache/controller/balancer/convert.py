@@ -14,6 +14,7 @@ from raftcache.catalog.changes.disk_space import STATE_COPIES, SpaceUsage
 from raftcache.catalog.changes.job_submit import CANCELLED_BY_OPERATOR, busy_shards, cancel_job, find_job, submit_job
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
+from raftcache.catalog.shard_change import ClosedShard, NewShard
 from raftcache.controller.balancer.cluster_stats import STOPPED_MS, ClusterStats, NodeStats
 from raftcache.controller.balancer.cluster_view import (
     CancelMove,
@@ -107,6 +108,7 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
             accepts_replicas=listed.state is NodeState.ACTIVE and (report is None or report.accepts_work),
             leaving=listed.state is NodeState.LEAVING,
             suspect=node_stats.suspect_ms > 0,
+            cpu_percent=0 if report is None else report.cpu_percent,
         )
     for job in metadata.open_jobs():
         spec = job.spec
@@ -121,7 +123,7 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
     and load.
 
     The recorded jobs show which shards are being changed already, and which an operator has placed recently, so that
-    they are left alone.
+    they are left alone. A shard that a split is filling or has closed is left out.
     """
     settings, busy = metadata.settings, busy_shards(metadata)
     pinned: set[ShardId] = set()
@@ -143,6 +145,8 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
     stopped = {replica for each in stats.nodes.values() for replica in each.stopped_for(settings.heal_after_ms)}
     views = []
     for number, shard in sorted(metadata.shards.items()):
+        if isinstance(shard.change, (NewShard, ClosedShard)):
+            continue
         voters = tuple([placed.node for placed in shard.replicas if placed.membership == "voter"])
         measured, move = stats.shards.get(number), moving.get(number)
         live = measured.report.live_voters if measured is not None and measured.round == stats.round else []
@@ -157,6 +161,7 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
             pinned=number in pinned,
             stopped=tuple([placed.node for placed in shard.voters() if placed.replica in stopped]) if stopped else (),
             blocked=blocked.get(number, {}),
+            slots=sum([hi - lo for lo, hi in shard.ranges]),
         )
         views.append(view)
     return views

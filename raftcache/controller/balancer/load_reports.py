@@ -67,6 +67,8 @@ class LoadReport:
     """The members of the cluster to which the node has no connection, or can open no further one."""
     stopped_ms: dict[ReplicaId, int] = field(default_factory=dict)
     """The node's replicas that have stopped or cannot be opened, each with the time for which that has lasted."""
+    cpu_percent: int = 0
+    """The CPU time that the process has used lately, in per cent of one core."""
 
 
 LOAD_REPORT = Rpc(60, None, LoadReport, timeout_ms=2000)
@@ -149,6 +151,7 @@ class LoadReporter:
             free_bytes=self._space.free_bytes(),
             unreachable=[node for node in others if not network.connected(node) or network.drops_connections(node)],
             stopped_ms=self._stopped_ms,
+            cpu_percent=self.cpu_percent,
         )
 
     def _shard_load(self, replica: Replica) -> ShardLoad:

@@ -93,7 +93,8 @@ def plan(cluster: ClusterView) -> Decisions:
     if settings.balance and not cluster.operator_active:
         yield from planner.relieve_full_disks()
         yield from planner.spread_over_domains()
-        yield from planner.balance_replicas()
+        if not cluster.is_splitting:
+            yield from planner.balance_replicas()
     if settings.balance_leaders and not cluster.operator_active and not planner.moves:
         yield from planner.balance_leaders()
 

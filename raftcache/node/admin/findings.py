@@ -39,6 +39,7 @@ NOTICES: Final = {
     "disk_outpaced": "nothing, if that disk is meant to be slower: docs/operating/slow-disk.md",
     "certificate_expires": "renew it: docs/operating/certificates.md",
     "not_healing": "see docs/operating/node-lost.md",
+    "not_splitting": "see docs/operating/splitting.md",
     "labels_missing": "`raftcache node label` sets it: docs/operating/grow-and-shrink.md",
     "spread_lost": "start or add nodes in other zones, racks or hosts, and leave `balance` on: docs/operating/grow-and-shrink.md",
     "too_few_hosts": "add nodes with `raftcache node join`, or lower the count with `raftcache cluster set replicas`: docs/operating/replica-count.md",

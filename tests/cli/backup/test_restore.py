@@ -27,4 +27,16 @@ def test_every_setting_of_release_0_3_0_is_restored() -> None:
     _restore_settings(cast("AdminClient", admin), BackupManifest(id=1, cluster=1, settings=saved, started_ms=0))
     for call in admin.call_with_retries.call_args_list:
         settings = with_changed_setting(settings, name=call.args[1].name, value=call.args[1].value)
-    assert ClusterSettings(True, False, 1000, 1, False, False, 2000, 3000, 4, 1 << 20) == settings
+    expected = ClusterSettings(
+        read_leases=True,
+        heal=False,
+        heal_after_ms=1000,
+        heal_limit_percent=1,
+        balance=False,
+        balance_leaders=False,
+        balance_after_ms=2000,
+        balance_pin_ms=3000,
+        jobs_moves_max=4,
+        jobs_bytes_per_second=1 << 20,
+    )
+    assert expected == settings

@@ -474,9 +474,10 @@ class InProcessCluster:
         return node
 
     def init(self, shards: int, *, feature_level: int = BASE) -> ClusterMetadata:
-        """Initialises all nodes as one cluster, and returns its first metadata."""
+        """Initialises all nodes as one cluster that makes no automatic splits, and returns its first metadata."""
         entries = [node.server.entry for node in self if node.server is not None]
         plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level)
+        plan = replace(plan, settings=replace(plan.settings, split=False))
         for node in self:
             assert node.server is not None
             for _ in node.server.init_steps(plan):

@@ -32,7 +32,7 @@ SHARD_BYTES = 1 << 30
 FREE_BYTES = 1 << 40
 QUIET_ROUNDS = 8
 """The rounds without a change after which the cluster has settled. They outlast every wait of `SETTINGS`."""
-SETTINGS = ClusterSettings(heal_after_ms=3 * BUSY_ROUND_MS, balance_after_ms=2 * BUSY_ROUND_MS)
+SETTINGS = ClusterSettings(heal_after_ms=3 * BUSY_ROUND_MS, balance_after_ms=2 * BUSY_ROUND_MS, split=False)
 
 Measure = Callable[[str], AbstractContextManager[object]]
 """A function that returns a context manager for one step of production code, given the name of the step."""

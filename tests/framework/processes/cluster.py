@@ -244,18 +244,34 @@ class Cluster:
         return node
 
     def start(self) -> None:
-        """Starts all nodes and makes them a cluster with a leader in every shard."""
+        """Starts all nodes and makes them a cluster with a leader in every shard. If a number of shards was given,
+        automatic splits are switched off, so that it stays.
+        """
         for node in self.nodes:
             node.start(wait=False)
         for node in self.nodes:
             node.wait_ready()
         request = admin_pb2.InitRequest(peer_addresses=[node.peer_address for node in self.nodes], shards=self.shards)
         self.admin(self.nodes[0]).Init(request, timeout=60)
-        if not self.shards:
+        is_fixed = bool(self.shards)
+        if not is_fixed:
             # The cluster has chosen the default number.
             wait_until(lambda: len(self.info().shards) > 1, "the shards to be listed")
             self.shards = len(self.info().shards) - 1
         self.wait_leaders()
+        if is_fixed:
+            self.switch_splits_off()
+
+    def switch_splits_off(self) -> None:
+        """Keeps the cluster from splitting shards by itself."""
+        try:
+            self.admin(self.nodes[0]).ChangeSetting(
+                admin_pb2.ChangeSettingRequest(name="split", value="off"), timeout=60
+            )
+        except grpc.RpcError as error:
+            # An older release does not have the setting.
+            if self.nodes[0].release is None or error.code() is not grpc.StatusCode.INVALID_ARGUMENT:
+                raise
 
     def enable_access_control(self, password: bytes) -> None:
         """Adds the administrator `root` with this password, and switches access control on."""

@@ -93,7 +93,7 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessC
 def test_setting_survives_the_metadata_encoding(nodes: InProcessCluster) -> None:
     """The `read-leases` setting survives the metadata's encoding, and setting it again changes nothing."""
     changed = with_setting(nodes[1].engine.metadata, "read-leases", "on")
-    assert ClusterSettings(read_leases=True) == ClusterMetadata.decode(changed.encode(), 2).settings
+    assert ClusterSettings(read_leases=True, split=False) == ClusterMetadata.decode(changed.encode(), 2).settings
     assert changed is with_setting(changed, "read-leases", "on")
 
 

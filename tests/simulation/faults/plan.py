@@ -176,8 +176,8 @@ class Plan:
         """Returns the cluster's settings, in which the balancer either reacts within a second or is off."""
         settings = ClusterSettings(read_leases=self.read_leases, jobs_moves_max=self.moves_max)
         if self.planner:
-            return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
-        return replace(settings, heal=False, balance=False, balance_leaders=False)
+            return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0, split=False)
+        return replace(settings, heal=False, balance=False, balance_leaders=False, split=False)
 
     def engine_profile(self) -> EngineProfile:
         """Returns when the simulated storage engine asks for its rare steps."""

@@ -1,0 +1,349 @@
+"""Decides which shard the cluster splits by itself, and where. The reasons, most urgent first:
+
+    size    the shard holds more than the setting `split.size`
+    load    the shard has long had much more than one node's share of the requests, and its leader is busy
+    nodes   a node leads no shard, and the balancer cannot change that
+
+Rules of this file:
+- the functions are pure. Failures and cancels are read from the job history, so the catalog's next leader respects them;
+- shards are never merged, so a split must achieve something: each half gets at least `HALF_PERCENT_MIN` of the bytes or
+  requests that are the reason for it. A shard that one slot dominates is reported instead;
+- a split begins only while no job is open, and all nodes have been up and had disk space for `balance.after`.
+"""
+
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Final
+
+from raftcache.catalog.changes.disk_space import STATE_COPIES
+from raftcache.catalog.changes.split import CANCEL_TOO_LATE, check_split
+from raftcache.catalog.changes.split_placement import place_children
+from raftcache.catalog.jobs import Job, JobState, SplitSpec
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.config.quantities import MIB, format_size
+from raftcache.controller.balancer.cluster_view import ClusterView, NodeHealth, ShardView
+from raftcache.controller.balancer.convert import BY_PLANNER
+from raftcache.controller.balancer.planner import SMALL_BYTES, SMALL_LOAD, SPARE_BYTES
+from raftcache.errors import PreconditionFailed
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId, Slot
+from raftcache.shard.split.split_point import SplitPoint, SplitPoints
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+
+HALF_PERCENT_MIN: Final = 20
+"""The smallest share that either half of an automatic split may get. Only a slot with over 60 % can prevent that."""
+BUSY_CPU_PERCENT: Final = 70
+"""The CPU use, in per cent of one core, from which a leader counts as busy."""
+HOT_SHARE: Final = 1.5
+"""A shard is hot if it gets this many times one node's share of all requests. Under even load no shard is, so a
+cluster that is busy everywhere is not split.
+"""
+HOT_WAITS: Final = 3
+"""A shard is split by load once it has been hot for this many times `balance.after`. The balancer needs that long to
+move the other leaderships off its node, which may be enough.
+"""
+CANCEL_WAITS: Final = 10
+"""After an operator has cancelled a split, none begins by itself for this many times `balance.after`."""
+DOUBLINGS_MAX: Final = 10
+"""How often the wait after a failed split doubles. With the default of `balance.after`, it ends at 17 hours."""
+RECORDS_MIN: Final = 1_000
+"""The fewest records that say more about where a shard's keys will be than the middle of its slots does."""
+SHARDS_PER_NODE_MAX: Final = 2
+"""With this many shards for each node, a node that leads none causes no split. Something else keeps it from leading."""
+LOOKAHEAD: Final = 4
+"""The number of shards whose split points are asked for at once, in case the first ones cannot be divided."""
+
+
+class SplitTrigger(Enum):
+    """The kind of reason for an automatic split."""
+
+    SIZE = "size"
+    LOAD = "load"
+    NODES = "nodes"
+
+
+@dataclass(slots=True)
+class SplitObservations:
+    """What the catalog's leader has observed over several balancing rounds, as far as automatic splits depend on it."""
+
+    calm_ms: int = 0
+    """For how long all nodes have been up and have had disk space."""
+    hot_ms: dict[ShardId, int] = field(default_factory=dict)
+    """For each shard that is hot now, how long it has been."""
+    points: dict[ShardId, SplitPoints] = field(default_factory=dict)
+    """The recent split points of the shards that `SplitPlan.to_measure` has named."""
+    is_balanced: bool = False
+    """Whether the balancer was free to use all nodes in its last round, and had nothing to do."""
+
+    def record_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> None:
+        """Updates `calm_ms` and `hot_ms` with the view of one balancing round, `passed_ms` after the previous one."""
+        self.calm_ms = 0 if _node_trouble(metadata, cluster) else self.calm_ms + passed_ms
+        self.hot_ms = {shard: self.hot_ms.get(shard, 0) + passed_ms for shard in _hot_shards(cluster)}
+
+
+@dataclass(slots=True)
+class SplitPlan:
+    """What one balancing round has decided about automatic splits."""
+
+    split: SplitSpec | None = None
+    """The split to submit now, or None."""
+    reason: str = ""
+    """Why `split` is made, in words for operators."""
+    is_pending: bool = False
+    """Whether a split is running or is expected soon. Replicas that were moved for balance meanwhile would be copied in
+    vain.
+    """
+    to_measure: list[ShardId] = field(default_factory=list)
+    """The shards whose split points later rounds need."""
+    notices: list[str] = field(default_factory=list)
+    """Messages about shards that are too large or too hot, and cannot be split. They stay the same from round to round."""
+
+
+def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObservations, now_ms: int) -> SplitPlan:
+    """Returns the next automatic split, if one is due, and the notices about those that are needed and impossible.
+
+    `cluster` is the balancer's view of `metadata`, and `now_ms` is the wall-clock time.
+    """
+    plan, settings = SplitPlan(), metadata.settings
+    if not settings.split or metadata.restoring:
+        return plan
+    open_jobs = metadata.open_jobs()
+    plan.is_pending = any(isinstance(job.spec, SplitSpec) and job.state is JobState.RUNNING for job in open_jobs)
+    receivers = _receivers(cluster)
+    idle = _idle_nodes(cluster, seen, receivers)
+    is_paused, resting = _pauses(metadata, now_ms)
+    candidates = [each for each in _candidates(cluster, seen, idle) if each[0].shard not in resting]
+    divisible = _divisible(metadata, candidates, seen, plan)
+    if not divisible or is_paused or any(isinstance(job.spec, SplitSpec) for job in open_jobs):
+        return plan
+    shard, trigger, at = divisible[0]
+    obstacle = _node_trouble(metadata, cluster) or _refusal(metadata, shard, at)
+    if shard.stopped:
+        obstacle = "one of its replicas has stopped"
+    if not obstacle and at is not None:
+        eligible = [node for node in receivers if node not in shard.blocked]
+        placement = place_children(metadata, metadata.shards[shard.shard], eligible)
+        if placement is None:
+            obstacle = "too few hosts are active and have disk space for a copy of it"
+        elif trigger is SplitTrigger.NODES and not any(nodes[0] in idle for nodes in placement):
+            return plan
+    if obstacle:
+        if trigger is not SplitTrigger.NODES:
+            plan.notices.append(f"{_describe_need(metadata, shard, trigger)}, and is not split: {obstacle}")
+        return plan
+    plan.is_pending = True
+    is_whole = not shard.busy and len(shard.live_voters) == len(shard.voters)
+    is_quiet = not open_jobs and not cluster.operator_active and seen.calm_ms >= settings.balance_after_ms
+    if at is not None and is_whole and is_quiet:
+        plan.split, plan.reason = SplitSpec(shard.shard, at), _describe_reason(cluster, shard, trigger, idle)
+    return plan
+
+
+# --- Which shard ----------------------------------------------------------------------------------------------------------
+
+
+def _data_shards(cluster: ClusterView) -> list[ShardView]:
+    """Returns the shards that serve slots."""
+    return [shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.voters]
+
+
+def _hot_shards(cluster: ClusterView) -> list[ShardId]:
+    """Returns the shards with much more than one node's share of the requests whose leader is busy, while another node
+    uses at most half as much CPU time.
+    """
+    shards = _data_shards(cluster)
+    able = [node.cpu_percent for node in cluster.nodes.values() if node.responsive and node.accepts_replicas]
+    if not able:
+        return []
+    load_min = max(1.0, HOT_SHARE * sum(shard.load for shard in shards) / len(able))
+    cpu_percent_min = max(BUSY_CPU_PERCENT, 2 * min(able))
+    return [
+        shard.shard
+        for shard in shards
+        if shard.load >= load_min and cluster.nodes[shard.voters[0]].cpu_percent >= cpu_percent_min
+    ]
+
+
+def _receivers(cluster: ClusterView) -> list[NodeId]:
+    """Returns the nodes that may get the new shards of any split: they are active, no replica has failed on them
+    lately, and they have disk space for the largest shard.
+    """
+    needed = STATE_COPIES * max([shard.state_bytes for shard in cluster.shards], default=0) + SPARE_BYTES
+    return [
+        node
+        for node, view in cluster.nodes.items()
+        if view.responsive and view.accepts_replicas and not view.suspect and view.spare_bytes >= needed
+    ]
+
+
+def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
+    """Returns the nodes among `receivers` that lead no shard, if a split is the way to give them one.
+
+    It is if there are fewer shards than receivers, or once the balancer has done what it can. It is not while an
+    operator places replicas or leaders by hand.
+    """
+    shards, settings = _data_shards(cluster), cluster.settings
+    if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
+        return []
+    if len(shards) >= len(receivers) and not seen.is_balanced:
+        return []
+    leaders = {shard.voters[0] for shard in shards}
+    return sorted(node for node in receivers if node not in leaders)
+
+
+def _candidates(
+    cluster: ClusterView, seen: SplitObservations, idle: list[NodeId]
+) -> list[tuple[ShardView, SplitTrigger]]:
+    """Returns the shards that there is a reason to split, each with that reason, the most urgent first."""
+    shards, settings = _data_shards(cluster), cluster.settings
+    large = [shard for shard in shards if shard.state_bytes > settings.split_size_bytes]
+    hot = [shard for shard in shards if seen.hot_ms.get(shard.shard, 0) >= HOT_WAITS * settings.balance_after_ms]
+    shareable = [shard for shard in shards if not shard.pinned] if idle else []
+    return [
+        *[(shard, SplitTrigger.SIZE) for shard in sorted(large, key=lambda shard: -shard.state_bytes)],
+        *[(shard, SplitTrigger.LOAD) for shard in sorted(hot, key=lambda shard: -shard.load)],
+        *[(shard, SplitTrigger.NODES) for shard in sorted(shareable, key=_weight, reverse=True)],
+    ]
+
+
+def _weight(shard: ShardView) -> tuple[int, int, int]:
+    """Returns the sort key by which a shard is chosen to be shared with an idle node: its load, then its size, then its
+    number of slots. A load or size that is too small to tell counts as 0.
+    """
+    load = shard.load if shard.load >= SMALL_LOAD else 0
+    return load, shard.state_bytes if shard.state_bytes >= SMALL_BYTES else 0, shard.slots
+
+
+# --- Where ----------------------------------------------------------------------------------------------------------------
+
+
+def _divisible(
+    metadata: ClusterMetadata,
+    candidates: list[tuple[ShardView, SplitTrigger]],
+    seen: SplitObservations,
+    plan: SplitPlan,
+) -> list[tuple[ShardView, SplitTrigger, Slot | None]]:
+    """Returns the first of the `candidates` that a split would or may divide evenly enough, each with the slot for it,
+    or with None if it is not measured yet. It fills in `plan.to_measure`, and adds notices about the others.
+    """
+    divisible: list[tuple[ShardView, SplitTrigger, Slot | None]] = []
+    for shard, trigger in candidates:
+        points = seen.points.get(shard.shard)
+        point = None if points is None else _point_for(shard, trigger, points)
+        if points is None or (point and HALF_PERCENT_MIN <= point.lower_percent <= 100 - HALF_PERCENT_MIN):
+            if len(divisible) == LOOKAHEAD:
+                continue
+            divisible.append((shard, trigger, point.at if point else None))
+        elif point is not None and trigger is not SplitTrigger.NODES:
+            what = "data" if trigger is SplitTrigger.SIZE else "requests"
+            plan.notices.append(
+                f"{_describe_need(metadata, shard, trigger)}, but a split would not help: "
+                f"{_describe_slot(metadata, point.top_slot)} has most of its {what}, and a slot is never divided"
+            )
+        plan.to_measure.append(shard.shard)
+    return divisible
+
+
+def _point_for(shard: ShardView, trigger: SplitTrigger, points: SplitPoints) -> SplitPoint | None:
+    """Returns the point that halves what `trigger` is about, or None if the shard has too little of that to tell."""
+    if trigger is SplitTrigger.SIZE:
+        return points.by_size if points.records else None
+    if trigger is SplitTrigger.LOAD or (shard.load >= SMALL_LOAD and points.by_load is not None):
+        return points.by_load
+    if points.records >= RECORDS_MIN or shard.state_bytes >= SMALL_BYTES:
+        return points.by_size
+    middle = Slot((points.lo + points.hi) // 2)
+    return SplitPoint(middle, 50, middle, 0) if middle > points.lo else None
+
+
+# --- When -----------------------------------------------------------------------------------------------------------------
+
+
+def _node_trouble(metadata: ClusterMetadata, cluster: ClusterView) -> str:
+    """Returns which node is down or short of disk space, in words for operators, or "" if none is. A dead node whose
+    replicas have been rebuilt elsewhere does not count.
+    """
+    holders = {node for shard in cluster.shards for node in shard.voters}
+    for node, view in sorted(cluster.nodes.items()):
+        if view.health is NodeHealth.DEAD and node not in holders:
+            continue
+        if not view.responsive:
+            return f"node {view.name} does not respond"
+        if view.spare_bytes < 0 or (metadata.is_active(node) and not view.accepts_replicas):
+            return f"node {view.name} is short of space or accepts no writes"
+    return ""
+
+
+def _refusal(metadata: ClusterMetadata, shard: ShardView, at: Slot | None) -> str:
+    """Returns why the cluster would refuse to split the shard at the slot `at`, or "" if it would not or `at` is None."""
+    try:
+        if at is not None:
+            check_split(metadata, SplitSpec(shard.shard, at))
+    except PreconditionFailed as refusal:
+        return refusal.message
+    return ""
+
+
+def _pauses(metadata: ClusterMetadata, now_ms: int) -> tuple[bool, set[ShardId]]:
+    """Returns whether all automatic splits must wait because one has failed or was cancelled, and the shards that must
+    be left alone for that reason.
+
+    Each failure doubles the wait: for all shards until a split succeeds, and for its own shard for good. So a shard
+    that can never be split does not keep the others from it.
+    """
+    settings = metadata.settings
+
+    def is_recent(job: Job, duration_ms: int) -> bool:
+        return abs(now_ms - job.ended_ms) < duration_ms
+
+    def wait_ms(failures: int) -> int:
+        return settings.balance_after_ms << min(failures, DOUBLINGS_MAX)
+
+    is_paused, resting, failures_in_a_row = False, set(), 0
+    failures: dict[ShardId, int] = {}
+    for _, job in sorted(metadata.jobs.items()):
+        if not isinstance(job.spec, SplitSpec) or job.is_open:
+            continue
+        shard = job.spec.shard
+        if job.state is JobState.CANCELLED or job.note.startswith(CANCEL_TOO_LATE):
+            is_paused |= is_recent(job, CANCEL_WAITS * settings.balance_after_ms)
+            if is_recent(job, settings.balance_pin_ms):
+                resting.add(shard)
+        elif job.state is JobState.DONE:
+            failures_in_a_row = 0
+        elif job.origin.by == BY_PLANNER:
+            failures_in_a_row, failures[shard] = failures_in_a_row + 1, failures.get(shard, 0) + 1
+            is_paused |= is_recent(job, wait_ms(failures_in_a_row))
+            if is_recent(job, 2 * wait_ms(failures[shard])):
+                resting.add(shard)
+    return is_paused, resting
+
+
+# --- Messages -------------------------------------------------------------------------------------------------------------
+
+
+def _describe_reason(cluster: ClusterView, shard: ShardView, trigger: SplitTrigger, idle: list[NodeId]) -> str:
+    """Returns the reason that is recorded in the job of an automatic split."""
+    if trigger is SplitTrigger.SIZE:
+        limit = format_size(cluster.settings.split_size_bytes)
+        return f"it holds {shard.state_bytes // MIB} MiB, and split.size is {limit}"
+    if trigger is SplitTrigger.LOAD:
+        leader, total = cluster.nodes[shard.voters[0]], sum(each.load for each in _data_shards(cluster))
+        return (
+            f"it gets {shard.load} of {total} requests/s, and node {leader.name} uses {leader.cpu_percent}% of a core"
+        )
+    return f"node {cluster.nodes[idle[0]].name} leads no shard"
+
+
+def _describe_need(metadata: ClusterMetadata, shard: ShardView, trigger: SplitTrigger) -> str:
+    """Returns the beginning of a notice, which says that the shard is too large or too hot."""
+    if trigger is SplitTrigger.SIZE:
+        return f"shard {shard.shard} is larger than split.size ({format_size(metadata.settings.split_size_bytes)})"
+    return f"shard {shard.shard} keeps its leader busy"
+
+
+def _describe_slot(metadata: ClusterMetadata, slot: Slot) -> str:
+    """Returns a phrase such as `slot 12`, with the name of the pinned namespace that lies there, if any."""
+    for name, namespace in metadata.namespaces.by_name.items():
+        if is_pinned(namespace.number) and pinned_slot(namespace.number) == slot:
+            return f"slot {slot} (the pinned namespace {name})"
+    return f"slot {slot}"
