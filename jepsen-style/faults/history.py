@@ -53,6 +53,14 @@ class Op:
     """Further facts; those that checkers know are in the schema (`session`, `seq`, `shard`, `incarnation`, ...)."""
 
     @property
+    def log_position(self) -> tuple[int, int] | None:
+        """The shard and the log index that the reply claims, or None if it claims no index. These pairs order the
+        operations on one key: a split moves the key to a shard with a higher id, whose log begins anew.
+        """
+        shard = self.extra.get("shard")
+        return None if self.index is None else (shard if isinstance(shard, int) else 0, self.index)
+
+    @property
     def ok(self) -> bool:
         return self.status == "ok"
 

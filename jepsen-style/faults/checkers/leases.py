@@ -95,9 +95,13 @@ def _judge_lock(ops: Sequence[Op]) -> Finding:
 
 
 def _judge_counter(ops: Sequence[Op]) -> Finding:
-    guarded = sorted((op for op in ops if op.ok and op.op.startswith("guarded")), key=lambda op: op.index or 0)
+    guarded = sorted(
+        (op for op in ops if op.ok and op.op.startswith("guarded")), key=lambda op: op.log_position or (0, 0)
+    )
     for before, after in pairwise(guarded):
-        if before.index != after.index and _number(after.argument, "token") < _number(before.argument, "token"):
+        if before.log_position != after.log_position and _number(after.argument, "token") < _number(
+            before.argument, "token"
+        ):
             return "a lower token passed the fence", [before, after]
     for before, after in pairwise(op for op in guarded if op.op == "guarded_write"):
         if _number(after.argument, "count") <= _number(before.argument, "count"):

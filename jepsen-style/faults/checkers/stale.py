@@ -66,11 +66,11 @@ def _by_incarnation(stale: Sequence[Op]) -> list[list[Op]]:
 
 def _back_by_claim(stale: Sequence[Op]) -> tuple[str, list[Op]] | None:
     for incarnation in _by_incarnation(stale):
-        for claim in ("revision", "index"):
+        for claim in ("revision", "log_position"):
             claimed = [op for op in incarnation if getattr(op, claim) is not None]
             for op, before in preceded(claimed, lambda each, claim=claim: getattr(each, claim)):  # type: ignore[misc]
                 if getattr(op, claim) < getattr(before, claim):
-                    return f"a node's stale reads went back, by their {claim}", [before, op]
+                    return f"a node's stale reads went back, by their {claim.replace('_', ' ')}", [before, op]
     return None
 
 
