@@ -1,14 +1,20 @@
-"""The building blocks of calls that read from all shards, such as scans, which the gRPC and Redis servers share."""
+"""The building blocks of calls that read from all shards, such as scans, which the gRPC and Redis servers share.
 
-from collections.abc import Generator
+A call asks the shards of this node's shard map by name. If a split has closed one, that shard refuses, so no key is
+missed. The call then waits until the map shows the split (`follow_split`), and begins again. What a client keeps between
+two calls names ranges of slots, because a split changes their shards (`shards_in`).
+"""
+
+from collections.abc import Callable, Generator, Sequence
 from random import Random
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.errors import Unavailable
-from raftcache.gateway.gateway import Gateway
-from raftcache.ids import ShardId
-from raftcache.shard.request import Reply
-from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.errors import InvalidRequest, RaftCacheError, Unavailable
+from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.gateway.routes import SlotRange
+from raftcache.ids import ShardId, Slot
+from raftcache.shard.request import CallbackSink, Reply, Request
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, Scan, ScanResult
 
 
@@ -29,6 +35,78 @@ def shards_of_namespace(gateway: Gateway, namespace: int) -> list[ShardId]:
     if is_pinned(namespace) and (owner := gateway.routes.slot_owners()[pinned_slot(namespace)]) >= 0:
         return [owner]
     return all_shards(gateway)
+
+
+class OutdatedMap(Exception):
+    """Raised if a client's token names a part of a shard's slots, so that the node which issued it knew of a split that
+    this node's shard map lacks.
+    """
+
+    def __init__(self, shard: ShardId) -> None:
+        super().__init__(f"a token says that shard {shard} was split")
+        self.shard = shard
+
+
+def owned_slots(gateway: Gateway, shard: ShardId) -> SlotRange:
+    """Returns the slots of a shard that is in this node's shard map."""
+    slots = gateway.routes.slots_of(shard)
+    assert slots is not None, f"shard {shard} is in the shard map, and has no slots"
+    return slots
+
+
+def shards_in(gateway: Gateway, slots: SlotRange) -> list[ShardId]:
+    """Returns the shards that together own exactly `slots`, in the order of their slots.
+
+    Raises: `OutdatedMap` if one of them owns other slots too; `Unavailable` if a slot has no owner.
+    """
+    owners, shards = gateway.routes.slot_owners(), list[ShardId]()
+    at, end = slots
+    while at < end:
+        shard = owners[at]
+        if shard < 0:
+            raise Unavailable(
+                f"this node knows no shard for slot {at}: the cluster is not initialised, or it has not joined yet"
+            )
+        lo, hi = owned_slots(gateway, shard)
+        if lo < at or hi > end:
+            raise OutdatedMap(shard)
+        shards.append(shard)
+        at = hi
+    return shards
+
+
+def are_ascending(ranges: Sequence[SlotRange]) -> bool:
+    """Returns whether the ranges of slots in a client's token are valid: none is empty, and each begins at or after the
+    end of the one before.
+    """
+    end = 0
+    for lo, hi in ranges:
+        if not end <= lo < hi <= SLOT_COUNT:
+            return False
+        end = hi
+    return True
+
+
+def follow_split(
+    gateway: Gateway, shard: ShardId, deadline_ns: int, done: Callable[[RaftCacheError | None], None]
+) -> None:
+    """Waits until this node's shard map has replaced `shard`, which is said to be closed, by its children. It then
+    calls `done` with None, perhaps at once. `done` gets an error if time runs out, or if the shard is not closed.
+    """
+    if not gateway.routes.owns_slots(shard):
+        done(None)
+        return
+
+    def on_reply(reply: Reply) -> None:
+        if not gateway.routes.owns_slots(shard):
+            done(None)
+        else:
+            forged = InvalidRequest("this cluster did not issue the token: start again without one")
+            done(failure_of(reply) or forged)
+
+    # The node keeps a read that goes by its slot until it knows the open shard that owns the slot.
+    slot = Slot(owned_slots(gateway, shard)[0])
+    gateway.node.submit([Request(None, Scan(b"", limit=1, count_only=True), slot, deadline_ns)], CallbackSink(on_reply))
 
 
 Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]

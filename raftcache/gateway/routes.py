@@ -11,10 +11,14 @@ from typing import NamedTuple, Protocol
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceList
+from raftcache.catalog.shard_change import ClosedShard
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.watch_position import SlotRanges
+
+SlotRange = tuple[int, int]
+"""The half-open range of hash slots `[lo, hi)`."""
 
 
 class LeaderHint(NamedTuple):
@@ -87,6 +91,12 @@ class Routes(Protocol):
     def owns_slots(self, shard: ShardId) -> bool:
         """Returns whether the shard owns any slots, and is therefore in the routing table. It is cheap enough for every
         request.
+        """
+        ...
+
+    def slots_of(self, shard: ShardId) -> SlotRange | None:
+        """Returns the slots that the shard owns, or that it owned until a split closed it. Returns None if it has
+        never owned any as far as this node knows, or has been removed.
         """
         ...
 
@@ -184,6 +194,18 @@ class MetadataRoutes:
     def owns_slots(self, shard: ShardId) -> bool:
         """Returns whether the shard owns any slots according to this node's cluster metadata."""
         return shard in self._owners()
+
+    def slots_of(self, shard: ShardId) -> SlotRange | None:
+        """Returns the slots that the shard owns, or that it owned until a split closed it. Returns None if it has
+        never owned any as far as this node knows, or has been removed.
+        """
+        listed = self._metadata().shards.get(shard)
+        if listed is None:
+            return None
+        if isinstance(listed.change, ClosedShard):
+            return listed.change.slots
+        ranges = self._owners().get(shard) or listed.ranges
+        return ranges[0] if ranges else None
 
     def slot_owners(self) -> Sequence[ShardId]:
         """Returns the owning shard of each slot according to this node's cluster metadata, with -1 for a slot without

@@ -7,6 +7,9 @@ that leader. The node forwards a write there, and serves a read from its own rep
 Errors: a failed call carries google.rpc.Status in the trailer `grpc-status-details-bin`, with an ErrorInfo of domain
 "raftcache". docs/using/errors.md lists the reasons, and for each whether the request certainly had no effect.
 
+Shards are split while they serve. A call that names no shard and has no `SessionStamp` follows a split by itself, and so do
+the tokens of Scan and DeleteRange. A call that names a shard, by its id or by a session, may get WRONG_SHARD.
+
 A condition that does not hold is not an error: the response says `succeeded: false` and shows what is stored.
 
 Authentication: if the cluster's access control is on, every call needs a client certificate that names a user, or the
@@ -814,7 +817,9 @@ class ScanRequest(_message.Message):
     count_only: _builtins.bool
     """Return only the number of keys. `limit` is then the maximum number to count on one page."""
     shard: _builtins.int
-    """If set, only this shard is scanned."""
+    """If set, only the slots of this shard are scanned. If it has been split, its children are read. Once it has been removed
+    (the setting `split.retention`), a first page gets WRONG_SHARD, and a page token still works.
+    """
     page_token: _builtins.bytes
     """The `next_page_token` of the page before, with all other fields as they were; empty for the first page."""
     consistency: _types_pb2.Consistency.ValueType
@@ -858,7 +863,9 @@ class ScanResponse(_message.Message):
     count: _builtins.int
     """The number of keys on the page, or counted."""
     next_page_token: _builtins.bytes
-    """The token for the next page; empty on the last one. It is opaque, and valid only if the other request fields stay the same."""
+    """The token for the next page; empty on the last one. It is opaque, and valid only if the other request fields stay the same.
+    It stays valid when shards are split.
+    """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ResponseHeader]:
         """One header for each shard that was read."""
@@ -937,9 +944,9 @@ class DeleteRangeResponse(_message.Message):
     deleted: _builtins.int
     """The number of keys that this step deleted."""
     next_token: _builtins.bytes
-    """The token for the next step; empty after the last one. It is opaque, and does not expire."""
+    """The token for the next step; empty after the last one. It is opaque, does not expire, and stays valid when shards are split."""
     shards_left: _builtins.int
-    """The number of shards that are not done yet."""
+    """The number of shards that are not done yet. It rises if one of them is split."""
     def __init__(
         self,
         *,
@@ -1103,9 +1110,9 @@ class OpenSessionRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """The shard by its id."""
+    """The shard by its id. One that has been split gives WRONG_SHARD: fetch ShardMap."""
     key: _builtins.bytes
-    """The shard that owns this key."""
+    """The shard that owns this key, also after a split."""
     namespace: _builtins.str
     """The namespace of `key`, which matters if it is pinned. If empty, the default one."""
     def __init__(
@@ -1162,7 +1169,7 @@ class CloseSessionRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """The shard it was opened in."""
+    """The shard it was opened in, even if that has been split. WRONG_SHARD says that the shard was removed with its sessions."""
     session: _builtins.int
     """The session."""
     def __init__(

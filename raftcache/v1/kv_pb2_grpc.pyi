@@ -7,6 +7,9 @@ that leader. The node forwards a write there, and serves a read from its own rep
 Errors: a failed call carries google.rpc.Status in the trailer `grpc-status-details-bin`, with an ErrorInfo of domain
 "raftcache". docs/using/errors.md lists the reasons, and for each whether the request certainly had no effect.
 
+Shards are split while they serve. A call that names no shard and has no `SessionStamp` follows a split by itself, and so do
+the tokens of Scan and DeleteRange. A call that names a shard, by its id or by a session, may get WRONG_SHARD.
+
 A condition that does not hold is not an error: the response says `succeeded: false` and shows what is stored.
 
 Authentication: if the cluster's access control is on, every call needs a client certificate that names a user, or the

@@ -59,7 +59,9 @@ class ShardMapResponse(_message.Message):
     NAMESPACE_FOUND_FIELD_NUMBER: _builtins.int
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """Grows with every change of the table. The table with the greater epoch is the newer one."""
+    """The table with the greater epoch is the newer one. A split may change the table before the epoch: of two tables with the
+    same epoch, the one with more shards is the newer one.
+    """
     cluster: _builtins.int
     """The cluster's id; never changes. A different one means that the address leads to another cluster."""
     answered_by: _builtins.int
@@ -111,7 +113,7 @@ class ShardRoute(_message.Message):
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     REPLICA_NODES_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """The shard."""
+    """The shard. Its slots never change: a split replaces it by two shards with new ids."""
     leader_node: _builtins.int
     """The node that leads it, as far as the called node knows; 0 = not known. Leaders change without a new epoch."""
     leader_address: _builtins.str

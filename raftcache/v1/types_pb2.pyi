@@ -203,8 +203,12 @@ Global___Guard: _TypeAlias = Guard  # noqa: Y015
 @_typing.final
 class SessionStamp(_message.Message):
     """Makes retries of a write safe: a shard applies each (session, sequence) once, and returns the first response for a
-    repetition. A session belongs to one shard; open it with OpenSession. Other shards refuse it with SESSION_EXPIRED.
-    It also belongs to the user who opened it, and other users get SESSION_EXPIRED too.
+    repetition. A session belongs to one shard; open it with OpenSession. It also belongs to the user who opened it, and other
+    users get SESSION_EXPIRED.
+
+    A write always goes to the shard of its session. If that shard has been split, or does not own the key, the write gets its
+    first response if it has one, and otherwise WRONG_SHARD. That proves that no attempt with this stamp took effect: open a
+    session for the key, and send the write with a new stamp. Never change the stamp of a write whose outcome is unknown.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -308,7 +312,9 @@ class ResponseHeader(_message.Message):
     index: _builtins.int
     """An index in the shard's log: that of the write or, for a read, the last one that the replica had applied."""
     revision: _builtins.int
-    """The shard's revision at that point. Revisions of different shards do not compare."""
+    """The shard's revision at that point. Revisions of different shards do not compare. Across a split, only those of one
+    slot do: each new shard continues from the last revision of the old one.
+    """
     age_ms: _builtins.int
     """For a stale read, the milliseconds since this replica was last known to be up to date. 4294967295 means not since its
     node started; the replica then reports UNAVAILABLE instead of "no such key".
@@ -316,7 +322,7 @@ class ResponseHeader(_message.Message):
     leader_address: _builtins.str
     """Set if another node leads the shard: its client address, for the next call."""
     epoch: _builtins.int
-    """With `leader_address`: the epoch of the node's shard map. If yours is older, fetch ShardMap."""
+    """With `leader_address`: the epoch of the node's shard map. If yours is older, or does not list `shard`, fetch ShardMap."""
     def __init__(
         self,
         *,

@@ -1,8 +1,9 @@
 """The routing table that a node gives to clients."""
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata, initial_metadata
+from raftcache.catalog.shard_change import ClosedShard
 from raftcache.gateway.routes import MetadataRoutes
-from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
+from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId, Slot
 
 
 def test_the_table_is_rebuilt_only_when_something_changes() -> None:
@@ -32,3 +33,14 @@ def test_clients_may_name_the_shards_that_own_slots() -> None:
     routes = MetadataRoutes(lambda: directory, directory.owners, directory.slot_table, lambda shard: None, NodeId(1))
     named = [CATALOG_SHARD, ShardId(1), ShardId(2), ShardId(3), ShardId(4)]
     assert [False, True, True, False, False] == [routes.owns_slots(shard) for shard in named]
+
+
+def test_a_closed_shard_keeps_its_slots_until_it_is_removed() -> None:
+    """The slots of a shard are known while it owns them, also ahead of the metadata, and after a split has closed it."""
+    entry = NodeMetadata(NodeId(1), "n1", "", "", "")
+    closed = ShardMetadata(ShardId(3), (), (), change=ClosedShard((Slot(5), Slot(9)), ShardId(7), 1))
+    metadata = initial_metadata(ClusterId(7), [entry], 1).with_shard(closed)
+    metadata = metadata.with_shard(ShardMetadata(ShardId(2), (), ()))
+    owners = {ShardId(2): ((Slot(0), Slot(5)),)}
+    routes = MetadataRoutes(lambda: metadata, lambda: owners, metadata.slot_table, lambda shard: None, NodeId(1))
+    assert [None, (0, 16384), (0, 5), (5, 9), None] == [routes.slots_of(ShardId(shard)) for shard in range(5)]

@@ -11,6 +11,7 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
+from raftcache.catalog.shard_change import NewShard, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
@@ -26,6 +27,8 @@ PROPAGATION_TIMEOUT_NS: Final = 5_000 * MS
 """How long a call waits for a namespace change to reach all nodes and shards. A node that missed the update asks within
 2 s, and a shard may be electing a leader.
 """
+SPLIT_TIMEOUT_NS: Final = 1_000 * MS
+"""How long statistics wait for the children of a split to open. That normally takes some milliseconds."""
 
 
 class NamespaceAdmin:
@@ -86,7 +89,7 @@ class NamespaceAdmin:
 
         listed = await self._update(checked)
         namespace = listed.named(name)
-        _, reports = await self._collect_usage(leaders=True)
+        reports = await self._collect_statistics(leaders=True)
         shares, excess = self._info(namespace, reports).shares, ""
         size, keys = sum([share.used_bytes for share in shares]), sum([share.keys for share in shares])
         if size > namespace.bytes_max or keys > namespace.keys_max:
@@ -127,7 +130,7 @@ class NamespaceAdmin:
         """
         listed = self._node.require_engine().metadata.namespaces
         namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
-        _, reports = await self._collect_usage(leaders=False)
+        reports = await self._collect_statistics(leaders=False)
         described = []
         for namespace in namespaces:
             described.append(self._info(namespace, reports))
@@ -159,6 +162,22 @@ class NamespaceAdmin:
                 return f"{response}; some shards or nodes do not know it yet, and will follow: see `raftcache status`"
             await asyncio.sleep(POLL_SECONDS)
 
+    async def _collect_statistics(self, *, leaders: bool) -> list[ReplicaUsageReport]:
+        """Returns the namespace usage of all replicas, or with `leaders` only of those that lead. For a moment a split
+        has closed a shard and not opened its children, so it asks again if one of those has no report.
+        """
+        registry = self._node.require_engine().registry
+        give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS
+        while True:
+            before = self._shards()
+            _, reports = await self._collect_usage(leaders=leaders)
+            silent = self._shards() - {report.shard for report in reports}
+            changes = [registry.metadata.shards[shard].change for shard in silent]
+            is_splitting = silent - before or any(isinstance(change, Split | NewShard) for change in changes)
+            if not is_splitting or self._node.clock.monotonic_ns() >= give_up_ns:
+                return reports
+            await asyncio.sleep(POLL_SECONDS)
+
     async def _collect_usage(self, *, leaders: bool) -> tuple[int, list[ReplicaUsageReport]]:
         """Asks all nodes for the namespace usage of their replicas, or with `leaders` only of the replicas that lead.
 
@@ -175,8 +194,10 @@ class NamespaceAdmin:
         return epoch, reports
 
     def _shards(self) -> set[ShardId]:
-        """Returns the shards that own hash slots, and so hold keys of namespaces."""
-        return {shard.shard for shard in self._node.require_engine().metadata.shards.values() if shard.ranges}
+        """Returns the shards that own hash slots, and so hold keys of namespaces. A shard that a split has closed is
+        not among them, even before the cluster metadata says so.
+        """
+        return set(self._node.require_engine().registry.owners)
 
     def _shards_of(self, number: int) -> set[ShardId]:
         """Returns the shards that may hold keys of the namespace with this number."""

@@ -174,6 +174,11 @@ class MemoryNode:
     def owns_slots(self, shard: ShardId) -> bool:
         return shard in self.owners
 
+    def slots_of(self, shard: ShardId) -> tuple[int, int] | None:
+        machine = self.machines.get(shard)
+        is_closed = machine is not None and machine.ownership.phase is ShardPhase.CLOSED
+        return self.owners.get(shard) or (self.machines[shard].ranges[0] if is_closed else None)
+
     def slot_owners(self) -> Sequence[ShardId]:
         owners = [ShardId(-1)] * SLOT_COUNT
         for shard, (lo, hi) in self.owners.items():

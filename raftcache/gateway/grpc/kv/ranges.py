@@ -13,7 +13,8 @@ holds the position, a failover has nothing to recover.
 A range delete needs the rights to write and to read its whole range: its token holds key names, and even its first call,
 which deletes nothing, tells whether a range is empty.
 
-Caveat: as in `scan`, the shards are those in this node's shard map.
+The token names each shard by its slots. The recorded revision holds for the children of a split too, because they
+continue from their parent's last one. A call that meets a split begins again: its only write is its last round.
 """
 
 from collections.abc import Callable
@@ -22,17 +23,27 @@ from random import Random
 from struct import Struct
 from typing import Final
 
-from raftcache.errors import InvalidRequest
-from raftcache.gateway.fanout import Rounds, draw_key_within, page_of, shards_of_namespace
+from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
+from raftcache.gateway.fanout import (
+    OutdatedMap,
+    Rounds,
+    are_ascending,
+    draw_key_within,
+    follow_split,
+    owned_slots,
+    page_of,
+    shards_in,
+    shards_of_namespace,
+)
 from raftcache.gateway.gateway import Gateway, failure_of
-from raftcache.gateway.grpc.kv.scan import client_shard
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
+from raftcache.gateway.routes import SlotRange
 from raftcache.ids import Revision, ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
-from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import (
     DeleteMany,
     IncrementResult,
@@ -51,9 +62,9 @@ _TOKEN_HEAD = Struct(">BH")
 """The start of a `DeleteRange` token: its version and the number of unfinished shards. These shards follow, and then
 the next key of the first.
 """
-_TOKEN_SHARD = Struct(">IQ")
-"""One unfinished shard in a `DeleteRange` token: its id, and its revision when the range delete began."""
-_TOKEN_VERSION: Final = 1
+_TOKEN_SHARD = Struct(">HHQ")
+"""One unfinished shard in a `DeleteRange` token: its first slot, the end of its slots, and its revision when the range delete began."""
+_TOKEN_VERSION: Final = 2
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
@@ -63,7 +74,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
     The first call records each shard's revision, so that keys created later are spared. Each later call deletes the
     next keys of one shard.
 
-    Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`.
+    Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`.
     """
     request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.kv_limits
     if not request.lo and not request.hi:
@@ -79,14 +90,18 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
     gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=True, writes=True)
 
     if not request.token:
-        replies = yield dict.fromkeys(shards_of_namespace(gateway, namespace), replace(scan, limit=1, count_only=True))
-        looks = {shard: page_of(replies[shard]) for shard in sorted(replies)}
+        slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, namespace)}
+        replies = yield dict.fromkeys(slots, replace(scan, limit=1, count_only=True))
+        looks = {slots[shard]: page_of(reply) for shard, reply in replies.items()}
         return _encode_step(
-            0, [(shard, look.revision) for shard, look in looks.items() if look.count or look.more], b""
+            0, sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more), b""
         )
 
-    shards, start_key = _decode_token(request.token)
-    shard, as_of = client_shard(gateway, shards[0][0]), shards[0][1]
+    left, start_key = _decode_token(request.token)
+    first_slots, as_of = left[0]
+    # If the shard was split since the last step, its first child continues. The others begin at the start of the range.
+    shards = shards_in(gateway, first_slots)
+    shard, left[:1] = shards[0], [(owned_slots(gateway, each), as_of) for each in shards]
     replies = yield {shard: replace(scan, start=start_key)}
     page, deleted = page_of(replies[shard]), 0
     keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
@@ -95,7 +110,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
         result = replies[shard].result
         assert isinstance(result, IncrementResult), f"a DeleteMany has the result {result}"
         deleted = result.value
-    return _encode_step(deleted, shards if page.more else shards[1:], page.next_key)
+    return _encode_step(deleted, left if page.more else left[1:], page.next_key)
 
 
 def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
@@ -113,21 +128,23 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
 
 
 class FanoutCall:
-    """Drives a gRPC call that queries shards in several rounds. It submits the operations that the generator `rounds`
-    yields and sends back the replies, until the generator returns the response or a shard fails.
+    """Drives a gRPC call that queries shards in several rounds. It submits the operations that a generator yields
+    and sends back the replies, until the generator returns the response or a shard fails. If a shard has been split, it
+    begins again with a new generator from `method`.
     """
 
     def __init__(
         self,
         gateway: Gateway,
         call: GrpcCall,
-        rounds: Rounds,
+        method: Callable[[Gateway, GrpcCall], Rounds],
         deadline_ns: int,
         respond: Callable[[GrpcCall, bytes | ErrorStatus], None],
     ) -> None:
         self._gateway = gateway
         self._call = call
-        self._rounds = rounds
+        self._method = method
+        self._rounds = method(gateway, call)
         self._deadline_ns = deadline_ns
         self._respond = respond
         self._request_count = 0
@@ -137,15 +154,36 @@ class FanoutCall:
         """Submits the first round of operations. Raises: the `RaftCacheError` with which the generator refuses the
         call.
         """
-        self._submit_round(next(self._rounds))
+        try:
+            operations = next(self._rounds)
+        except OutdatedMap as outdated:
+            follow_split(self._gateway, outdated.shard, self._deadline_ns, self._restart)
+        else:
+            self._submit_round(operations)
+
+    def _restart(self, error: RaftCacheError | None) -> None:
+        """Begins the call again now that the shard map shows a split, or responds with the `error` that has ended the
+        wait for that.
+        """
+        if error is None:
+            self._rounds = self._method(self._gateway, self._call)
+            try:
+                self.start()
+            except RaftCacheError as refusal:
+                error = refusal
+        if error is not None:
+            self._respond(self._call, error_status_of(error))
 
     def deliver(self, replies: list[Reply]) -> None:
         """Collects the shards' replies. Once all of a round have arrived, it starts the next round or responds."""
         self._replies.update({reply.token: reply for reply in replies})
         if len(self._replies) < self._request_count:
             return
-        for reply in self._replies.values():
+        for shard, reply in self._replies.items():
             failure = failure_of(reply)
+            if isinstance(failure, WrongShard):
+                follow_split(self._gateway, shard, self._deadline_ns, self._restart)
+                return
             if failure is not None:
                 self._respond(self._call, error_status_of(failure, reply.shard))
                 return
@@ -169,26 +207,29 @@ class FanoutCall:
         self._gateway.node.submit(requests, self)
 
 
-def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key: bytes) -> bytes:
+def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_key: bytes) -> bytes:
     """Returns the serialised response to one step of a range delete, which has removed `deleted` keys. If `shards` are
-    left, its continuation token lists them and `start_key`, the key at which the first of them continues.
+    left, its continuation token lists their slots and revisions, and `start_key`, the key at which the first of them continues.
     """
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
-        listed = [_TOKEN_SHARD.pack(shard, revision) for shard, revision in shards]
+        listed = [_TOKEN_SHARD.pack(*slots, revision) for slots, revision in shards]
         response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards)), *listed, start_key])
     return response.SerializeToString()
 
 
-def _decode_token(token: bytes) -> tuple[list[tuple[ShardId, Revision]], bytes]:
+def _decode_token(token: bytes) -> tuple[list[tuple[SlotRange, Revision]], bytes]:
     """Parses the continuation token that a client passes from one `DeleteRange` call to the next. Returns the
-    unfinished shards, each with its revision when the delete began, and the key at which the first continues.
+    slots of the unfinished shards, each with its revision when the delete began, and the key at which the first continues.
 
     Raises: `InvalidRequest` if it is malformed.
     """
     if len(token) >= _TOKEN_HEAD.size:
         version, count = _TOKEN_HEAD.unpack_from(token)
         end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size
-        if version == _TOKEN_VERSION and count and end <= len(token) <= end + FOLDED_KEY_BYTES:
-            return list(_TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])), token[end:]
+        if version == _TOKEN_VERSION and 0 < count <= SLOT_COUNT and end <= len(token) <= end + FOLDED_KEY_BYTES:
+            items = _TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])
+            shards = [((lo, hi), revision) for lo, hi, revision in items]
+            if are_ascending([slots for slots, _ in shards]):
+                return shards, token[end:]
     raise InvalidRequest("DeleteRange did not issue this token: start again without one", metadata={"field": "token"})

@@ -15,26 +15,33 @@ Rules of this file:
   for less than a minimum.
 - A page token holds a start key and refers to no server state, so any node can continue the scan. The token of a count
   has one start key per unfinished shard, because a count returns no keys to merge by.
+- A token names slots, and no shards. After a split, both children continue at their parent's start key.
 - Start keys and the horizon are stored keys, which differ from long keys (`statemachine/model/long_keys.py`).
 - A scan shows only the keys that its user may read. Each shard is asked for one contiguous part of them, so no other
   key is read, counted or put into a token. A token is not trusted: its start keys are limited in the same way.
-
-Caveat: the shards are those in this node's shard map. A map that is older than a split would miss the new shard, so
-splits will have to make scans notice that.
 """
 
 import struct
 from collections.abc import Callable
+from typing import Final
 
 from raftcache.auth.permissions import KeyRange
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
-from raftcache.gateway.fanout import shards_of_namespace
+from raftcache.gateway.fanout import (
+    OutdatedMap,
+    are_ascending,
+    follow_split,
+    owned_slots,
+    shards_in,
+    shards_of_namespace,
+)
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.grpc.kv.convert import consistency_of, fill_entry, fill_header
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
+from raftcache.gateway.routes import SlotRange
 from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, scan_order, stored_range
@@ -55,7 +62,8 @@ TOKEN_BYTES_MAX = 1 << 10
 
 _SCAN_TOKEN = 1
 _COUNT_TOKEN = 2
-_TOKEN_ITEM = struct.Struct("<IH")  # shard, key bytes
+_TOKEN_ITEM = struct.Struct("<HHH")  # first slot, end of the slots, key bytes
+_ALL_SLOTS: Final = (0, SLOT_COUNT)
 
 
 class ScanCall:
@@ -70,6 +78,11 @@ class ScanCall:
         self._call = call
         self._respond = respond
         self._request = kv_pb2.ScanRequest()
+        self._deadline_ns = 0
+        self._scope: SlotRange = _ALL_SLOTS
+        """The slots whose keys a listing returns: those of the shard that the request names, or all."""
+        self._slots: dict[ShardId, SlotRange] = {}
+        """The slots of each shard that is asked."""
         self._next_parts: dict[ShardId, bytes] = {}
         """The key at which each shard's scan continues after the current range of keys that the client may read. A
         shard has no entry if that range is the last.
@@ -89,8 +102,8 @@ class ScanCall:
         """
 
     def start(self, deadline_ns: int) -> None:
-        """Parses the request, and submits a scan to each shard. Raises: `InvalidRequest`, `PermissionDenied` or
-        `Unavailable`, all before anything is submitted.
+        """Parses the request, and submits a scan to each shard. Raises: `InvalidRequest`, `PermissionDenied`,
+        `WrongShard` or `Unavailable`, all before anything is submitted.
         """
         gateway, call = self._gateway, self._call
         request = self._request = parse(kv_pb2.ScanRequest.FromString, call.message)
@@ -99,7 +112,13 @@ class ScanCall:
         self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
         self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
         namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
-        start_keys = self._start_keys(namespace)
+        self._deadline_ns = deadline_ns
+        try:
+            start_keys = self._start_keys(namespace)
+        except OutdatedMap as outdated:
+            follow_split(gateway, outdated.shard, deadline_ns, self._restart)
+            return
+        self._slots = {shard: owned_slots(gateway, shard) for shard in start_keys}
         entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(start_keys))))
         bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(start_keys)))
         consistency = consistency_of(request.consistency)
@@ -118,6 +137,18 @@ class ScanCall:
         self._request_count = len(requests)
         gateway.node.submit(requests, self)
 
+    def _restart(self, error: RaftCacheError | None) -> None:
+        """Begins the page again now that the shard map shows a split, or responds with the `error` that has ended the
+        wait for that.
+        """
+        if error is None:
+            try:
+                ScanCall(self._gateway, self._call, self._respond).start(self._deadline_ns)
+            except RaftCacheError as refusal:
+                error = refusal
+        if error is not None:
+            self._respond(self._call, error_status_of(error))
+
     def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
         """Returns the contiguous ranges of keys that the client may read between `start_key` and the end of the scan,
         but at most the first two. Raises: `PermissionDenied` if there is none.
@@ -128,7 +159,9 @@ class ScanCall:
         return [(lo, hi)] if readable.everything else readable.intersect(lo, hi)[:2]
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Collects the shards' replies. Once all have arrived, it responds with the merged page or the first error."""
+        """Collects the shards' replies. Once all have arrived, it responds with the merged page or the first error.
+        If a shard has been split, the page begins again.
+        """
         self._replies += replies
         if len(self._replies) < self._request_count:
             self._buffer_pages(replies)
@@ -136,6 +169,9 @@ class ScanCall:
         self._gateway.in_flight.bytes -= self._buffered_bytes
         for reply in self._replies:
             failure = failure_of(reply)
+            if isinstance(failure, WrongShard):
+                follow_split(self._gateway, _shard_of(reply), self._deadline_ns, self._restart)
+                return
             if failure is not None:
                 self._respond(self._call, error_status_of(failure, reply.shard))
                 return
@@ -162,28 +198,33 @@ class ScanCall:
 
     def _start_keys(self, namespace: int) -> dict[ShardId, bytes]:
         """Returns the shards to scan and the stored key at which each starts, according to the request and its page
-        token. Raises: `InvalidRequest` if the token does not fit.
+        token.
+
+        Raises: `InvalidRequest` if the token does not fit; `OutdatedMap`; `WrongShard` for an unknown shard.
         """
-        request = self._request
-        if request.HasField("shard"):
-            shards = [client_shard(self._gateway, request.shard)]
-        else:
-            shards = shards_of_namespace(self._gateway, namespace)
+        gateway, request = self._gateway, self._request
         first, end = stored_range(request.lo, request.hi or None)
+        is_named = request.HasField("shard")
         if not request.page_token:
-            return dict.fromkeys(shards, first)
+            if not is_named:
+                return dict.fromkeys(shards_of_namespace(gateway, namespace), first)
+            slots = gateway.routes.slots_of(client_shard(gateway, request.shard, may_be_closed=True))
+            self._scope = _ALL_SLOTS if slots is None else slots
+            return dict.fromkeys(shards_in(gateway, self._scope), first)
         kind, start_keys = _decode_token(request.page_token)
         if (kind == _COUNT_TOKEN) != request.count_only:
             raise _bad_token("it belongs to a scan with another `count_only`")
-        if kind == _COUNT_TOKEN:
-            if request.HasField("shard") and list(start_keys) != shards:
-                raise _bad_token("it belongs to a scan of other shards")
-            start_keys = {client_shard(self._gateway, shard): lo for shard, lo in start_keys.items()}
-        else:
-            start_keys = dict.fromkeys(shards, start_keys[CATALOG_SHARD])
         if any(lo < first or (end and lo >= end) for lo in start_keys.values()):
             raise _bad_token("it is outside the range")
-        return start_keys
+        ranges = list(start_keys)
+        # The named shard may have been split and removed since the first page. The token still has its slots.
+        named = gateway.routes.slots_of(ShardId(request.shard)) if is_named else None
+        if named is not None and (ranges[0][0] < named[0] or ranges[-1][1] > named[1]):
+            raise _bad_token("it belongs to a scan of other shards")
+        if kind == _SCAN_TOKEN and not is_named:
+            return dict.fromkeys(shards_of_namespace(gateway, namespace), start_keys[ranges[0]])
+        self._scope = ranges[0]
+        return {shard: key for part, key in start_keys.items() for shard in shards_in(gateway, part)}
 
     def _encode_page(self) -> bytes:
         """Merges the shards' replies, and returns the serialised `ScanResponse` with the token of the next page."""
@@ -200,7 +241,7 @@ class ScanCall:
         if request.count_only:
             response.count = sum(page.count for _, page in pages)
             response.next_page_token = _encode_token(
-                _COUNT_TOKEN, {shard: page.next_key for shard, page in pages if page.more}
+                _COUNT_TOKEN, {self._slots[shard]: page.next_key for shard, page in pages if page.more}
             )
         else:
             free_bytes = self._response_bytes_max - response.ByteSize() - TOKEN_BYTES_MAX
@@ -208,7 +249,7 @@ class ScanCall:
             for entry in entries:
                 fill_entry(response.entries.add(), entry)
             response.count = len(entries)
-            response.next_page_token = _encode_token(_SCAN_TOKEN, {CATALOG_SHARD: next_key} if next_key else {})
+            response.next_page_token = _encode_token(_SCAN_TOKEN, {self._scope: next_key} if next_key else {})
         return response.SerializeToString()
 
 
@@ -232,61 +273,61 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
     return entries, horizon or b""
 
 
-def client_shard(gateway: Gateway, number: int) -> ShardId:
+def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> ShardId:
     """Validates a shard number that a client sent, and returns it as a `ShardId`.
 
     Raises: `InvalidRequest` for the catalog, the internal shard that holds the cluster's metadata and no client keys.
-    `WrongShard` for a shard that is not in this node's map, because the caller would wait in vain for its leader.
+    `WrongShard` for a shard that is not in this node's map, because the caller would wait in vain for its leader. With
+    `may_be_closed`, a shard that a split has closed is accepted until it is removed.
     """
     if number == CATALOG_SHARD:
         raise InvalidRequest(
             f"shard {CATALOG_SHARD} is the catalog and holds no keys: ShardMap lists the shards that do",
             metadata={"field": "shard"},
         )
+    routes, shard = gateway.routes, ShardId(number)
+    is_known = routes.slots_of(shard) is not None if may_be_closed else routes.owns_slots(shard)
     # Before `init` there are none; the node itself then says what to do.
-    if not gateway.routes.owns_slots(ShardId(number)) and (table := gateway.routes.table()).shards:
+    if not is_known and (table := routes.table()).shards:
         raise WrongShard(
             f"there is no shard {number} in the shard map of epoch {table.epoch}: ShardMap lists the existing shards",
             metadata={"shard": str(number)},
         )
-    return ShardId(number)
+    return shard
 
 
-def _encode_token(kind: int, start_keys: dict[ShardId, bytes]) -> bytes:
+def _encode_token(kind: int, start_keys: dict[SlotRange, bytes]) -> bytes:
     """Returns the page token with which a client continues a scan: the byte `kind`, which tells a listing from a count,
-    and then each shard with the key at which it continues. It is empty if `start_keys` is, which ends the scan.
+    and then each range of slots with the key at which it continues. It is empty if `start_keys` is, which ends the scan.
     """
     if not start_keys:
         return b""
-    parts = [_TOKEN_ITEM.pack(shard, len(key)) + key for shard, key in start_keys.items()]
+    parts = [_TOKEN_ITEM.pack(slots[0], slots[1], len(key)) + key for slots, key in sorted(start_keys.items())]
     return bytes([kind]) + b"".join(parts)
 
 
-def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
+def _decode_token(token: bytes) -> tuple[int, dict[SlotRange, bytes]]:
     """Parses the page token with which a client continues a scan. Returns whether it belongs to a listing or a count
-    (`_SCAN_TOKEN` or `_COUNT_TOKEN`), and the keys at which to continue, by shard.
+    (`_SCAN_TOKEN` or `_COUNT_TOKEN`), and the keys at which to continue, by ascending range of slots.
 
     Raises: `InvalidRequest` if it is malformed.
     """
-    start_keys: dict[ShardId, bytes] = {}
+    ranges: list[SlotRange] = []
+    keys: list[bytes] = []
     at = 1
-    while at < len(token):
+    while at < len(token) and len(ranges) <= SLOT_COUNT:
         if at + _TOKEN_ITEM.size > len(token):
             raise _bad_token("it is cut short")
-        shard, size = _TOKEN_ITEM.unpack_from(token, at)
+        lo, hi, size = _TOKEN_ITEM.unpack_from(token, at)
         at += _TOKEN_ITEM.size + size
         if at > len(token):
             raise _bad_token("it is cut short")
-        if shard in start_keys or len(start_keys) == SLOT_COUNT:
-            raise _bad_token("this release did not issue it")
-        start_keys[ShardId(shard)] = token[at - size : at]
-    if (
-        token[0] not in (_SCAN_TOKEN, _COUNT_TOKEN)
-        or not start_keys
-        or (token[0] == _SCAN_TOKEN) != (list(start_keys) == [CATALOG_SHARD])
-    ):
+        ranges.append((lo, hi))
+        keys.append(token[at - size : at])
+    fits_kind = len(ranges) == 1 if token[0] == _SCAN_TOKEN else token[0] == _COUNT_TOKEN
+    if not (ranges and fits_kind and are_ascending(ranges)):
         raise _bad_token("this release did not issue it")
-    return token[0], start_keys
+    return token[0], dict(zip(ranges, keys, strict=True))
 
 
 def _bad_token(why: str) -> RaftCacheError:

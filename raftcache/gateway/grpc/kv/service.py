@@ -241,11 +241,11 @@ class _UnaryHandler:
         """Starts a gRPC `DeleteRange` call, which does the next step of deleting a key range and responds when the
         shards have replied.
         """
-        FanoutCall(self._gateway, call, delete_range(self._gateway, call), deadline_ns, self._respond).start()
+        FanoutCall(self._gateway, call, delete_range, deadline_ns, self._respond).start()
 
     def _random_key(self, call: GrpcCall, deadline_ns: int) -> None:
         """Starts a gRPC `RandomKey` call, which asks all shards for a random key and responds with one of them."""
-        FanoutCall(self._gateway, call, random_key(self._gateway, call), deadline_ns, self._respond).start()
+        FanoutCall(self._gateway, call, random_key, deadline_ns, self._respond).start()
 
     def _batch(self, call: GrpcCall, deadline_ns: int) -> None:
         """Starts a gRPC `Batch` call, which holds many operations. A batch of only unconditional puts becomes one
@@ -284,7 +284,7 @@ class _UnaryHandler:
         if target == "key":
             slot = slot_in(self._gateway.namespace_for(call.peer, call.method, request.namespace), request.key)
         elif target == "shard":
-            shard = client_shard(self._gateway, request.shard)
+            shard = client_shard(self._gateway, request.shard, may_be_closed=False)
         else:
             raise InvalidRequest(
                 "the request names no shard for the session: set `shard` or `key`", metadata={"field": "target"}
@@ -296,7 +296,7 @@ class _UnaryHandler:
         client's retried writes.
         """
         request = parse(kv_pb2.CloseSessionRequest.FromString, call.message)
-        shard = client_shard(self._gateway, request.shard)
+        shard = client_shard(self._gateway, request.shard, may_be_closed=True)
         self._submit_to_shard(call, CloseSession(request.session), deadline_ns, slot=SHARD_WIDE, shard=shard)
 
     def _submit_to_shard(

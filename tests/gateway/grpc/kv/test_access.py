@@ -15,6 +15,7 @@ from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.ids import Index, Term
 from raftcache.net.http2.grpc_wire import STATUS_NAMES
 from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import PutMany, Scan
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
@@ -361,8 +362,7 @@ def test_a_forged_page_token_leads_to_no_foreign_key(start: bytes, count_only: b
     ada = Scene().ada
 
     def page(key: bytes) -> bytes | ErrorStatus:
-        items = [struct.pack("<IH", shard, len(key)) + key for shard in ((1, 2, 3) if count_only else (0,))]
-        token = bytes([2 if count_only else 1]) + b"".join(items)
+        token = struct.pack("<BHHH", 2 if count_only else 1, 0, SLOT_COUNT, len(key)) + key
         return ada.answer("Scan", kv_pb2.ScanRequest(page_token=token, count_only=count_only))
 
     assert isinstance(page(start), bytes)
@@ -417,8 +417,8 @@ def test_a_range_delete_stays_in_its_range_whatever_its_token_says() -> None:
     scene = Scene()
     deleted = 0
     for start in (b"m;", b"\xfe", b""):
-        for shard in (1, 2, 3):
-            token = struct.pack(">BHIQ", 1, 1, shard, 1 << 60) + start
+        for slots in scene.ada.node.owners.values():
+            token = struct.pack(">BHHHQ", 2, 1, *slots, 1 << 60) + start
             step: Any = scene.ada.reply("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"m:", hi=b"m;", token=token))
             deleted += step.deleted
     assert 40 == deleted

@@ -137,11 +137,11 @@ def test_a_failed_step_is_repeated_through_another_gateway() -> None:
     "fields",
     [
         {},
-        *({"lo": b"a", "token": token} for token in (b"\1", b"\1\0\0", b"\1\0\1x", b"\1\0\1" + bytes(12))),
+        *({"lo": b"a", "token": token} for token in (b"\2", b"\2\0\0", b"\2\0\1x", b"\2\0\1" + bytes(12))),
     ],
 )
 def test_a_bad_range_delete_reaches_no_shard(fields: dict[str, Any]) -> None:
-    """An empty request does not mean every key, and no token leads into the catalog."""
+    """An empty request does not mean every key, and a malformed token is refused."""
     caller = Caller(MemoryNode())
     assert "INVALID_REQUEST" == caller.refused("DeleteRange", kv_pb2.DeleteRangeRequest(**fields))
     assert [] == caller.node.requests
