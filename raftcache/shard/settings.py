@@ -92,6 +92,10 @@ class EngineSettings:
     """
     snapshots_out_max: int = 2
     """The most snapshots that this node sends at a time. Reading and sending a snapshot slows requests down."""
+    split_batch_bytes: int = 512 << 10
+    """The cost (see `CopyTracker`) of the records that a split copies in one batch: some 500 small ones, which take a
+    replica about 2 ms.
+    """
     sync_inline_below_ns: int = 1_000_000
     """An fdatasync whose running mean is below this runs on the event loop. A hop to a thread costs 50 us, and 500 us
     beside a busy loop (measured); 1 ms is a hundredth of a tick.

@@ -39,14 +39,12 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseShard, ImportRecords, Operation, Result, WriteResult
 from raftcache.statemachine.split import CopyBatch
 
-BATCH_BYTES: Final = 512 << 10
-"""The cost (see `CopyTracker`) of the records in one batch: some 500 small ones, which take a replica about 2 ms."""
-LAST_STEP_BYTES: Final = 1 << 20
-"""The last step begins when the changed records cost at most this much, which is two batches."""
-SLOW_WRITES_BYTES: Final = 128 << 20
-"""Writes are slowed at the latest when the changed records cost this much. Their keys then take some 20 MB."""
-ABORT_BYTES: Final = 8 * SLOW_WRITES_BYTES
-"""The split is aborted when the changed records cost this much, as they may while a child does not respond."""
+LAST_STEP_BATCHES: Final = 2
+"""The last step begins when the changed records fit into this many batches (`EngineSettings.split_batch_bytes`)."""
+SLOW_WRITES_BATCHES: Final = 256
+"""Writes are slowed at the latest when the changed records fill this many batches. Their keys then take some 20 MB."""
+ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
+"""The split is aborted when the changed records fill this many batches, as they may while a child does not respond."""
 SLOWING_NS_MAX: Final = 100 * MS
 """Writes are no longer slowed once a batch has been in flight for this long. A tick may pass before that is noticed."""
 PAUSE_NS: Final = 100 * MS
@@ -101,6 +99,7 @@ class ShardCopy:
         self._context = context
         self._clock = context.env.clock
         self._machine = machine
+        self._batch_bytes = context.env.settings.split_batch_bytes
         self._term = replica.raft.term
         self._tracker = CopyTracker()
         self._gate = SplitGate(replica.raft, self._tracker)
@@ -115,7 +114,7 @@ class ShardCopy:
         """When the current batch was sent or, between two batches, when the last one was confirmed."""
         self._paced_until_ns = 0
         """The time before which the setting `jobs.bytes-per-second` lets the pass in key order send nothing."""
-        self._changed_bytes_max = SLOW_WRITES_BYTES
+        self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
         """The cost of the changed records from which writes wait while the children keep up."""
         self._pauses = 0
         self._pause_began_ns = self._next_pause_ns = 0
@@ -173,7 +172,7 @@ class ShardCopy:
         """Enforces the time limits of the copy, and repeats the commands that have failed."""
         waited_ns = self._clock.monotonic_ns() - self._progress_ns
         is_waiting = bool(self._unconfirmed) or not self.is_started
-        if self._tracker.changed_bytes > ABORT_BYTES or (is_waiting and waited_ns > STALL_NS):
+        if self._tracker.changed_bytes > ABORT_BATCHES * self._batch_bytes or (is_waiting and waited_ns > STALL_NS):
             self.fail(SplitFailure(f"it waited in vain for {self.waits_for()}"))
             return
         if waited_ns > SLOWING_NS_MAX:
@@ -208,28 +207,28 @@ class ShardCopy:
 
     def _copy_or_pause(self, now_ns: int) -> None:
         """Sends the next batch while writes go on, or holds them back for the last step once little is left."""
-        tracker = self._tracker
+        tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
         batch = CopyBatch(self._machine.table, tracker, self.split.at)
         if not tracker.has_passed_all:
             # Changed records are best left for the end, because they may change again.
-            if 2 * tracker.changed_bytes > SLOW_WRITES_BYTES:
-                batch.add_changed(BATCH_BYTES // 2)
+            if 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
+                batch.add_changed(self._batch_bytes // 2)
             if now_ns >= self._paced_until_ns:
                 self._add_next_records(batch, now_ns)
-        elif min(tracker.changed_bytes, self._changed_bytes_max) <= LAST_STEP_BYTES and now_ns >= self._next_pause_ns:
+        elif min(tracker.changed_bytes, self._changed_bytes_max) <= last_step_bytes and now_ns >= self._next_pause_ns:
             # One log entry may exceed the limit on changed records, so it is enough that the limit has fallen.
             self._pauses += 1
             self._gate.blocks_all, self._pause_began_ns = True, now_ns
             return
-        elif tracker.changed_bytes > LAST_STEP_BYTES:
+        elif tracker.changed_bytes > last_step_bytes:
             # The limit starts at a safe distance, and falls by half of what is copied.
-            limit = min(self._changed_bytes_max, tracker.changed_bytes + 4 * LAST_STEP_BYTES)
-            self._changed_bytes_max = max(LAST_STEP_BYTES, limit - batch.add_changed(BATCH_BYTES) // 2)
+            limit = min(self._changed_bytes_max, tracker.changed_bytes + 4 * last_step_bytes)
+            self._changed_bytes_max = max(last_step_bytes, limit - batch.add_changed(self._batch_bytes) // 2)
         self._send_batch(batch, compare=False)
 
     def _add_next_records(self, batch: CopyBatch, now_ns: int) -> None:
         """Adds the next records in key order to `batch`, and charges them to the setting `jobs.bytes-per-second`."""
-        count, size = batch.add_next(BATCH_BYTES)
+        count, size = batch.add_next(self._batch_bytes)
         self.copied_records += count
         if rate := self._context.registry.metadata.settings.jobs_bytes_per_second:
             # A paced copy is resumed only at a tick, so it may make up for one.
@@ -251,7 +250,7 @@ class ShardCopy:
             self._context.proposals.propose(self.replica.shard, close, self._on_close_ended)
             return
         batch = CopyBatch(self._machine.table, self._tracker, self.split.at)
-        batch.add_changed(2 * LAST_STEP_BYTES)
+        batch.add_changed(2 * LAST_STEP_BATCHES * self._batch_bytes)
         self._send_batch(batch, compare=not self._tracker.changed)
 
     def _on_close_ended(self, outcome: Result | RaftCacheError) -> None:
@@ -265,7 +264,7 @@ class ShardCopy:
     def _resume_writes(self) -> None:
         """Puts the last step off, and lets the writes that have waited for it go on."""
         self._gate.blocks_all, self._compared = False, None
-        self._changed_bytes_max = SLOW_WRITES_BYTES
+        self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
         self._next_pause_ns = self._clock.monotonic_ns() + PAUSE_AGAIN_NS
         self._context.ready_queue.add(self.replica)
 

@@ -13,7 +13,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
-from raftcache.shard.split.copy import LAST_STEP_BYTES
+from raftcache.shard.split.copy import LAST_STEP_BATCHES
 from raftcache.statemachine.operations import (
     GetResult,
     ImportRecords,
@@ -224,7 +224,7 @@ def test_lost_change_costs_the_split_and_no_data() -> None:
     nodes.put(nodes[1], LOW_KEY, b"new")
     tracker = nodes.machine(SHARD).table.copy_tracker
     assert tracker is not None
-    tracker.take_changed(LAST_STEP_BYTES)
+    tracker.take_changed(LAST_STEP_BATCHES * nodes[2].engine.settings.split_batch_bytes)
     release(nodes)
     ended = nodes.end_of(job)
     assert (JobState.FAILED, True) == (ended.state, "differs from the original" in ended.note)
