@@ -64,6 +64,7 @@ def main() -> int:
     worlds = parser.add_mutually_exclusive_group()
     worlds.add_argument("--planner", action="store_true", help="every seed runs the planner, and operators' jobs")
     worlds.add_argument("--damage", choices=BUDGETS, help="every seed damages disks, within this budget")
+    parser.add_argument("--splits", action="store_true", help="every seed splits shards")
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--first", type=int, default=int(time.time()), help="the first seed of a long run")
     parser.add_argument(
@@ -79,12 +80,14 @@ def main() -> int:
         return replay(arguments)
     if arguments.hashes:
         for seed in range(arguments.first, arguments.first + arguments.hashes):
-            plan = draw_plan(seed, budget=arguments.damage, planner=arguments.planner)
+            plan = draw_plan(seed, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits)
             print(line_of(plan, run(seed, plan)), flush=True)
         return 0
     totals, until, started = Totals(), time.monotonic() + arguments.minutes * 60, time.process_time()
     while time.monotonic() < until:
-        plan = draw_plan(arguments.first + totals.seeds, budget=arguments.damage, planner=arguments.planner)
+        plan = draw_plan(
+            arguments.first + totals.seeds, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits
+        )
         verdict = run(plan.seed, plan)
         totals.add(verdict)
         if verdict.problems:
@@ -99,7 +102,7 @@ def replay(arguments: argparse.Namespace) -> int:
     """Runs one seed, or the part of its plan that the arguments select, and prints the result. Returns the exit
     status.
     """
-    plan = draw_plan(arguments.seed, budget=arguments.damage, planner=arguments.planner)
+    plan = draw_plan(arguments.seed, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits)
     for change in filter(None, arguments.calm.split(",")):
         name, _, value = change.partition("=")
         kind = type(getattr(plan, name))
@@ -136,6 +139,7 @@ def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
     command = f"make sim SEED={plan.seed}" + (
         f" DAMAGE={plan.budget}" if plan.budget else " PLANNER=1" if plan.planner else ""
     )
+    command += " SPLITS=1" if plan.split_every_ms else ""
     print(f"seed {plan.seed} FAILED; replay it with: {command}\n  {problem}")
     print(f"its script has {len(plan.faults)} faults; looking for the shortest that fails ...", flush=True)
     small, kept = shrink(plan, problem, budget_s=budget_s)

@@ -109,6 +109,8 @@ class _Actors:
         self.history = world.history
         self.clients = [Client(world, number) for number in range(world.plan.clients)]
         self.counters = [Counter(world, number) for number in range(world.plan.counters)]
+        if world.plan.split_every_ms:
+            self.counters += [Counter(world, len(self.counters) + each, loses_replies=True) for each in range(2)]
         self.pipelines = [Pipeline(world, number) for number in range(world.plan.pipelines)]
         self.stale_reader = StaleReader(world)
         self.features = [kind(world) for kind in features_of(world.plan)]
@@ -188,7 +190,7 @@ def _hope(world: World, actors: _Actors) -> None:
     world.run_until(world.now_ns + HOPE_MS * MS)
     engines = [node.engine for node in world.nodes.values() if node.engine is not None]
     led = {replica.shard for engine in engines for replica in engine.replicas.values() if replica.is_leader}
-    if len(led) <= world.plan.shards:
+    if not led.issuperset([0, *world.splits.owners()]):
         world.checker.count("worlds with a stopped shard")
     actors.stop()
     world.run_until(world.now_ns + world.plan.client_timeout_ms * MS)

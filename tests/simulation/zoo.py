@@ -24,17 +24,19 @@ from zlib import crc32
 
 import msgspec
 
-from raftcache.catalog.changes import job_steps, membership
-from raftcache.catalog.metadata import NodeMetadata
+from raftcache.catalog.changes import job_steps, job_submit, membership
+from raftcache.catalog.changes.split import with_split_finished
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata
 from raftcache.catalog.placement import Locality
+from raftcache.catalog.shard_change import Split
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import LeaderExecutor
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
+from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
@@ -67,22 +69,43 @@ from raftcache.shard.replica import reads as node_reads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.routing import router
+from raftcache.shard.routing.router import Router
+from raftcache.shard.split.copy import ShardCopy
+from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.watch import hub
 from raftcache.shard.watch.feed import ShardFeed
+from raftcache.shard.watch.history import HistoryPage
+from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
+from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import layout
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.ttl import Lifetime
-from raftcache.statemachine.operations import KeyEntry, Operation, OptimisticCommit, SessionStamp, WriteResult
+from raftcache.statemachine.operations import (
+    CloseShard,
+    ImportRecords,
+    KeyEntry,
+    OpenShard,
+    Operation,
+    OptimisticCommit,
+    Scan,
+    ScanResult,
+    SessionStamp,
+    WriteResult,
+)
+from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
+from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.storage.boot_ids import BootHistory
@@ -136,7 +159,8 @@ class Bug:
     habitat: str | None = None
     """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
     with the balancer, "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
-    checkpoints, "queue", "pop" and "hash" in worlds with that Redis workload, a damage budget's name in worlds with that
+    checkpoints, "queue", "pop" and "hash" in worlds with that Redis workload, "splits" in worlds with many splits
+    (a feature workload's name may follow), a damage budget's name in worlds with that
     budget, and None in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
     """
 
@@ -1147,6 +1171,200 @@ def catalog_not_healed(patch: Patches) -> None:
 @_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "planner")
 def balance_without_margin(patch: Patches) -> None:
     patch.set(score, "MARGIN", 0.5)
+
+
+# --- Splits -----------------------------------------------------------------------------------------------------------
+
+
+def _alter_command(patch: Patches, kind: type, alter: Callable[[Any, SlotOwnership, KeyTable], Any]) -> None:
+    """Makes every replica apply what `alter` returns in place of a split's command of this `kind`."""
+
+    def execute(self: Any, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> Any:
+        return original(alter(self, ownership, table), ownership, table, index, position)
+
+    original = patch.set(kind, "execute", execute)
+
+
+@_bug("a shard closes although writes have come in since its copy was compared", "a cutover without a fence", "splits")
+def close_anywhere(patch: Patches) -> None:
+    def execute(self: CloseShard, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> Any:
+        return close(self, ownership, table, Index(self.after + 1), 0)
+
+    def take_last_step(self: ShardCopy) -> None:
+        self._compared = self._compared and self._machine.applied_index
+        last_step(self)
+
+    patch.set(SplitGate, "blocks", lambda self, request: False)
+    close = patch.set(CloseShard, "execute", execute)
+    last_step = patch.set(ShardCopy, "_take_last_step", take_last_step)
+
+
+@_bug("a delete is not copied to the child, and no checksum is compared", "a deleted key returns", "splits")
+def lost_change_not_compared(patch: Patches) -> None:
+    def on_changed(self: CopyTracker, record_key: bytes, size: int) -> None:
+        if size:
+            original(self, record_key, size)
+
+    original = patch.set(CopyTracker, "on_changed", on_changed)
+    _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))
+
+
+@_bug("a child applies copied records that come twice or late", "old values overwrite newer ones", "splits")
+def import_not_numbered(patch: Patches) -> None:
+    _alter_command(patch, ImportRecords, lambda command, owner, table: replace(command, number=owner.import_number + 1))
+
+
+@_bug("copied records do not raise the child's revision", "its checkpoints fail verification", "splits")
+def import_keeps_revision(patch: Patches) -> None:
+    _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, revision=0))
+
+
+@_bug("the children are opened when the closing is proposed, not applied", "two shards serve a slot", "splits")
+def open_before_close(patch: Patches) -> None:
+    def take_last_step(self: ShardCopy) -> None:
+        original(self)
+        if self._is_closing:
+            machine, ownership = self._machine, self._machine.ownership
+            machine.ownership = replace(ownership, split=self.split.first_child, split_at=self.split.at)
+            commands, machine.ownership = open_commands(machine, 0), ownership
+            for child, command in commands.items():
+                self._context.send(child, command, lambda outcome: None)
+
+    original = patch.set(ShardCopy, "_take_last_step", take_last_step)
+
+
+@_bug("a repeated `OpenShard` sets the child's revision again", "a command that is not idempotent", "splits")
+def opened_again(patch: Patches) -> None:
+    def alter(command: OpenShard, ownership: SlotOwnership, table: KeyTable) -> OpenShard:
+        table.revision = command.revision
+        return command
+
+    _alter_command(patch, OpenShard, alter)
+
+
+@_bug("a child continues from the revision of its newest record", "fencing tokens go back", "splits")
+def revision_of_newest_record(patch: Patches) -> None:
+    def alter(command: OpenShard, ownership: SlotOwnership, table: KeyTable) -> OpenShard:
+        records = table.records.scan(layout.TABLE_DATA, layout.table_end(layout.TABLE_DATA))
+        revisions = [layout.decode_record(key, record).mod_revision for key, record in records]
+        return replace(command, revision=max(revisions, default=Revision(0)))
+
+    _alter_command(patch, OpenShard, alter)
+
+
+@_bug("a cancel drops the children without an `AbortSplit`", "the parent's log decides a split", "splits")
+def cancel_without_abort(patch: Patches) -> None:
+    def cancelled(metadata: ClusterMetadata, parent: ShardMetadata) -> ClusterMetadata:
+        assert isinstance(parent.change, Split), "only splits are cancelled here"
+        shards = {number: shard for number, shard in metadata.shards.items() if number not in parent.change.children}
+        return replace(metadata, shards=shards).with_shard(replace(parent, change=None))
+
+    patch.set(job_submit, "with_split_cancelled", cancelled)
+
+
+@_bug("a split is recorded as done before its children are open", "nobody is left to open them", "splits")
+def split_recorded_early(patch: Patches) -> None:
+    def open_children(self: Splitter, replica: Replica, machine: StateMachine) -> None:
+        self._record(replica.shard, machine.ownership.split, with_split_finished)
+        original(self, replica, machine)
+
+    original = patch.set(Splitter, "_open_children", open_children)
+
+
+@_bug("a child starts its time at the wall clock, as a new shard does", "its parent's may be behind", "splits ttl")
+def child_time_by_wall_clock(patch: Patches) -> None:
+    def settle(self: ClockSync, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
+        assert replica.machine is not None, "a leader has a state"
+        table = replica.machine.table
+        is_filling, table.is_filling = table.is_filling, False
+        original(self, replica, poll, now_ns)
+        table.is_filling = is_filling
+
+    original = patch.set(ClockSync, "_set_shard_time", settle)
+
+
+@_bug("each child inherits its parent's whole quota share", "shares add up to the limit at most", "splits quota")
+def whole_share_inherited(patch: Patches) -> None:
+    patch.set(OpenShard, "_part_of_share", lambda self, share, *, held, parent_held: share)
+
+
+@_bug("a write in a session goes to the owner of its slot", "only the parent knows its outcome", "splits")
+def session_write_routed_by_slot(patch: Patches) -> None:
+    patch.set(router, "shard_of_session", lambda session_id: ShardId(0))
+
+
+@_bug("a closed shard refuses a retry before it looks into the session", "YugabyteDB #14005", "splits")
+def closed_shard_refuses_retries(patch: Patches) -> None:
+    def admit(self: StateMachine, stamp: SessionStamp, index: Index, position: int) -> Any:
+        return original(self, stamp, index, position) if self.is_open else self._not_open_failure()
+
+    original = patch.set(StateMachine, "_admit", admit)
+
+
+@_bug("a node refuses a retry because its own map says that the shard is closed", "a map proves nothing", "splits")
+def retry_refused_by_map(patch: Patches) -> None:
+    def by_shard(self: Router, requests: Any) -> dict[ShardId, list[Request]]:
+        found = original(self, requests)
+        for shard in sorted(found.keys() - self._registry.owners.keys()):
+            for request in [each for each in found[shard] if each.stamp is not None]:
+                found[shard].remove(request)
+                self._pending.reply(request, WrongShard(f"shard {shard} was split"), shard)
+        return found
+
+    original = patch.set(Router, "_by_shard", by_shard)
+
+
+@_bug("a retry for a removed shard gets `WrongShard`, not `SessionExpired`", "when in doubt, indefinite", "splits")
+def gone_is_wrong_shard(patch: Patches) -> None:
+    def by_shard(self: Router, requests: Any) -> dict[ShardId, list[Request]]:
+        kept = []
+        for request in requests:
+            if request.stamp is not None and self._registry.is_gone(sessions.shard_of_session(request.stamp.session)):
+                self._pending.reply(request, WrongShard("the session's shard was removed"), ShardId(-1))
+            else:
+                kept.append(request)
+        return original(self, kept)  # type: ignore[no-any-return]
+
+    original = patch.set(Router, "_by_shard", by_shard)
+
+
+def _scan_as_empty(patch: Patches, phase: ShardPhase) -> None:
+    """Makes shards in this `phase` return an empty page to a scan, because they own no slot."""
+
+    def read(self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0) -> Any:
+        if isinstance(operation, Scan) and self.ownership.phase is phase:
+            return ScanResult(self.revision, [], 0)
+        return original(self, operation, slot, now_ms)
+
+    original = patch.set(StateMachine, "read", read)
+
+
+@_bug("a closed shard returns an empty page to a scan", "a client with an old map misses keys", "splits")
+def closed_shard_scanned(patch: Patches) -> None:
+    _scan_as_empty(patch, ShardPhase.CLOSED)
+
+
+@_bug("a child that is not open returns an empty page to a scan", "a client with a new map misses keys", "splits")
+def filling_shard_scanned(patch: Patches) -> None:
+    patch.set(Router, "_keep_until_open", lambda self, shard, waiting: waiting)
+    _scan_as_empty(patch, ShardPhase.FILLING)
+
+
+@_bug("a watcher that is behind skips to its child's first revision", "the parent has the changes", "splits watch")
+def parent_history_skipped(patch: Patches) -> None:
+    def fetch_from(self: HistoryFetcher, fetch: Any, source: ShardId) -> None:
+        history = self._histories.running(source)
+        if history is not None and fetch.after < history.machine.ownership.first_revision:
+            fetch.done(HistoryPage(fetch.after, history.machine.ownership.first_revision, []), 0)
+        else:
+            original(self, fetch, source)
+
+    original = patch.set(HistoryFetcher, "_fetch_from", fetch_from)
+
+
+@_bug("the parent's changes are not cut to the child's slots", "a watcher gets them twice", "splits watch")
+def parent_history_not_cut(patch: Patches) -> None:
+    patch.set(HistoryPage, "within", lambda self, ranges: self)
 
 
 # --- The scrub: caught by tests/shard/repair/test_scrub.py ----------------------------------------------------------------------

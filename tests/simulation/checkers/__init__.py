@@ -7,6 +7,7 @@
 - `limits`: queues, caches and the log stay within their limits.
 - `quiescence`: a quiesced replica notices that it has lost its leader or its majority.
 - `read_index`: a follower's read index is recent, and a quorum has confirmed it.
+- `splits`: each slot has one owner, and a child continues exactly where its parent has closed.
 - `history`: what clients saw is linearizable.
 - `liveness`: every shard commits again once a majority has healed.
 - `convergence`: all replicas become equal once all faults have ended.

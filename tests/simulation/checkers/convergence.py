@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.shard_change import ClosedShard
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
@@ -17,6 +18,9 @@ from tests.simulation.workloads.counters import Counter
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World
+
+RETENTION_AWAITED_MS = 5_000
+"""The longest `split.retention` with which the shards that were split must be gone at the end."""
 
 
 def not_converged(world: World) -> list[str]:
@@ -60,9 +64,16 @@ def _misplaced(world: World, metadata: ClusterMetadata) -> list[str]:
     """Returns a message for each difference between the cluster metadata, the groups' own configurations and the
     replicas on the nodes.
     """
-    problems = []
+    problems = [
+        f"node {node.node} still has a replica of shard {replica.shard}, which is gone"
+        for node in world.nodes.values()
+        if node.engine is not None
+        for replica in node.engine.replicas.values()
+        if replica.shard not in metadata.shards
+    ]
+    keeps_closed = metadata.settings.split_retention_ms > RETENTION_AWAITED_MS
     for shard in metadata.shards.values():
-        if shard.change is not None:
+        if shard.change is not None and not (keeps_closed and isinstance(shard.change, ClosedShard)):
             problems.append(f"shard {shard.shard}: {shard.change.describe()} has not come to its end")
         listed = {placed.replica: placed.node for placed in shard.replicas}
         here: dict[ReplicaId, NodeId] = {}
@@ -94,8 +105,8 @@ def miscounted(world: World, counters: list[Counter]) -> list[str]:
     for counter in counters:
         for node in world.nodes.values():
             engine = node.engine
-            replica = engine.local(engine.owner(slot_of(counter.key))) if engine is not None else None
-            if replica is not None and replica.is_leader and replica.machine is not None:
+            replica = engine.local(world.shard_of(counter.key)) if engine is not None else None
+            if replica is not None and replica.is_leader and replica.is_open:
                 result = replica.machine.read(Get(counter.key), slot_of(counter.key))
                 assert isinstance(result, GetResult), result
                 value = int(result.entry.value) if result.entry is not None else 0

@@ -4,6 +4,8 @@ Every reply carries its shard's revision, and each write has a revision of its o
 order of the writes. The history is linearizable if that order agrees with real time and makes every read return what
 was last written. Passing proves linearizability; failing is a bug even if another order would fit.
 
+The child of a split continues its parent's revisions, so each shard is checked together with its ancestors.
+
 A write with an unknown outcome may take effect at any time after its start, or never. It counts if somebody read its
 value. Values are unique, so a value identifies its write.
 """
@@ -37,6 +39,8 @@ class History:
     """All events, in the order of their starts."""
 
     events: list[Event] = field(default_factory=list)
+    parents: dict[int, int] = field(default_factory=dict)
+    """The shard from which each shard was split, if any."""
 
     def acknowledged(self) -> list[Event]:
         return [event for event in self.events if event.status == "ok"]
@@ -47,7 +51,10 @@ def violations(history: History) -> list[str]:
     found: list[str] = []
     ok = history.acknowledged()
     for shard in sorted({event.shard for event in ok}):
-        mine = [event for event in ok if event.shard == shard]
+        line = [shard]
+        while line[-1] in history.parents:
+            line.append(history.parents[line[-1]])
+        mine = [event for event in ok if event.shard in line]
         found += _real_time(mine)
         found += _reads(mine, history)
     return found

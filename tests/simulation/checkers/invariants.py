@@ -122,6 +122,7 @@ class InvariantChecker:
         """The logs of the nodes that are down, as recovered from their disks."""
         self.changes: dict[tuple[ShardId, int], list[Change]] = {}
         """What each revision of each shard changed in the default namespace."""
+        self._followed: dict[ReplicaId, StateMachine] = {}
         self._mirrors: dict[ReplicaId, ChangeFeedCopy] = {}
         self._looks = 0
         self._turn = 0
@@ -170,6 +171,11 @@ class InvariantChecker:
             self._world.fail(
                 "acknowledged too early", f"shard {shard}: {index} is acknowledged, committed is {committed.top}"
             )
+        self.acknowledge(shard, index)
+
+    def acknowledge(self, shard: ShardId, index: Index) -> None:
+        """Records that every linearizable read of the shard that begins from now on must see the entry `index`."""
+        committed = self.log(shard)
         if index > committed.acknowledged:
             committed.acknowledged = index
             committed.acknowledgements.append((self._world.now_ns, index))
@@ -227,6 +233,8 @@ class InvariantChecker:
             if keys.get(replica_id) != key:
                 keys[replica_id] = key
                 self._changed(node, replica, self._seen.get(replica_id))
+        if self._world.plan.split_every_ms:
+            self._world.splits.look(node)
         self._looks += 1
         if self._looks % COMPARE_EVENTS == 0:
             self.compare()
@@ -242,10 +250,8 @@ class InvariantChecker:
             engine = node.engine
             assert engine is not None, "it has replicas"
             self._wals[node.node] = engine.wal
-        mirror = self._mirrors.get(replica.replica_id)
-        if replica.machine is not None and (mirror is None or mirror.machine is not replica.machine):
-            self._mirrors[replica.replica_id] = ChangeFeedCopy(replica.machine)
-            replica.machine.subscribe(partial(self._on_changes, replica.shard))
+        if replica.machine is not None:
+            self._follow_changes(replica, replica.machine)
         if raft.term < seen.term or log.commit < seen.commit:
             self._fail("going back", replica, f"term {seen.term} -> {raft.term}, commit {seen.commit} -> {log.commit}")
         if raft.role is not seen.role or raft.term != seen.term:
@@ -275,6 +281,17 @@ class InvariantChecker:
                 )
         seen.term, seen.role, seen.commit = raft.term, raft.role, log.commit
         seen.last_index, seen.last_term, seen.applied = log.last_index, log.last_term, log.applied
+
+    def _follow_changes(self, replica: Replica, machine: StateMachine) -> None:
+        """Subscribes to the changes of a state machine that is new. Its mirror begins once no split fills it, because
+        copied records are not reported as changes.
+        """
+        if self._followed.get(replica.replica_id) is not machine:
+            self._followed[replica.replica_id] = machine
+            self._mirrors.pop(replica.replica_id, None)
+            machine.subscribe(partial(self._on_changes, replica.shard))
+        if replica.replica_id not in self._mirrors and not machine.table.is_filling:
+            self._mirrors[replica.replica_id] = ChangeFeedCopy(machine)
 
     def _on_changes(self, shard: ShardId, index: Index, changes: ChangeList) -> None:
         found: dict[tuple[ShardId, int], list[Change]] = {}
@@ -362,6 +379,8 @@ class InvariantChecker:
             self._fail(
                 "commit of an old term", replica, f"{commit} of term {raft.log.term(commit)} in term {raft.term}"
             )
+        if self._world.splits.is_gone(replica.shard):
+            return  # The other nodes may have deleted their replicas since they acknowledged the entry.
         # Promise 1: what is committed, and hence what may be acknowledged, survives a power cut on a quorum.
         for half in (raft.configuration.voters, raft.configuration.voters_outgoing):
             durable = [voter for voter in half if self._survives(voter, commit, raft.term)]

@@ -51,17 +51,22 @@ def heal_a_majority(world: World) -> int:
             if node.server is not None:
                 node.end("left out", "kill", 1)
     world.heal(core)
-    probes = [Probe(world, shard) for shard in range(1, world.plan.shards + 1)]
+    probes = [Probe(world, shard) for shard in world.splits.owners()]
     for probe in probes:
         probe.send()
 
     def waiting() -> list[int]:
-        shards = [probe.shard for probe in probes if not probe.answered]
+        shards = [world.shard_of(probe.key) for probe in probes if not probe.answered]
         return shards if _catalog_committed(world) else [CATALOG_SHARD, *shards]
 
     took = run_until(world, lambda: not waiting(), bound_ms=BOUND_MS)
     if took < 0 and not world.problems:
-        if stuck := [shard for shard in waiting() if not _needs_an_absent_state(ShardId(shard), core, world)]:
+        excused = [
+            each for each in (CATALOG_SHARD, *world.splits.needed()) if _needs_an_absent_state(each, core, world)
+        ]
+        if stuck := [
+            shard for shard in waiting() if shard not in excused and world.splits.parents.get(shard) not in excused
+        ]:
             world.fail(
                 "liveness", f"{sorted(core)} are healed for {BOUND_MS} ms, and shards {stuck} have not committed"
             )
@@ -87,7 +92,7 @@ def choose_core(world: World) -> frozenset[NodeId]:
     while out:
         core = frozenset(able) - set(out)
         if all(_keeps_majority(half, core, world) for half in _halves(world)) and all(
-            _somebody_can_win(ShardId(shard), core, world) for shard in range(world.plan.shards + 1)
+            _somebody_can_win(shard, core, world) for shard in (CATALOG_SHARD, *world.splits.needed())
         ):
             return core
         out.pop()
@@ -158,11 +163,12 @@ def _catalog_committed(world: World) -> bool:
 
 @dataclass(slots=True, eq=False)
 class Probe:
-    """Writes to one shard until it succeeds."""
+    """Writes to a key of one shard until it succeeds, there or in the child to which a split has moved the key."""
 
     world: World
     shard: int
     answered: bool = False
+    key: bytes = field(init=False)
     _random: random.Random = field(init=False)
     _attempt: int = 0
     _timeout_ns: int = TIMEOUT_NS
@@ -170,6 +176,7 @@ class Probe:
 
     def __post_init__(self) -> None:
         self._random = random.Random(f"probe {self.world.seed} {self.shard}")
+        self.key = self._key()
 
     def send(self) -> None:
         if self.answered:
@@ -181,7 +188,7 @@ class Probe:
         if not nodes:
             return
         node = self._node = self._random.choice(nodes)
-        key = self._key()
+        key = self.key
         request = Request(None, Put(key, b"probe"), slot_of(key), node.clock.monotonic_ns() + self._timeout_ns)
         self.world.submit(node, request, self)
 
@@ -209,4 +216,4 @@ class Probe:
             elif not isinstance(reply.result, RaftCacheError):
                 self.answered = True
                 assert self._node is not None, "an answer to nobody's question"
-                self.world.checker.written(self._node, ShardId(self.shard), reply.index)
+                self.world.checker.written(self._node, reply.shard, reply.index)

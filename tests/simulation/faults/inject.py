@@ -18,6 +18,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftcache.catalog.changes.job_submit import cancel_job
+from raftcache.catalog.jobs import JobState, SplitSpec
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
@@ -53,8 +55,21 @@ def inject(world: World) -> None:
     """Schedules all faults of the world's plan."""
     for node in world.nodes.values():
         world.after(DEGRADED_AFTER_MS * MS, node.free_disk, kind=EventKind.FAULT)
+    armed: list[Fault] = []
+    world.splits.on_step.append(partial(_on_split_step, armed))
     for fault in world.plan.faults:
-        world.after(fault.at_ms * MS, partial(_do, world, fault), kind=EventKind.FAULT)
+        action = partial(armed.append, fault) if fault.step else partial(_do, world, fault)
+        world.after(fault.at_ms * MS, action, kind=EventKind.FAULT)
+
+
+def _on_split_step(armed: list[Fault], step: str, node: SimulatedNode) -> None:
+    """Does the first of the `armed` faults that waits for this step of a split, which `node` has just reached."""
+    if (fault := next((each for each in armed if each.step == step), None)) is not None:
+        armed.remove(fault)
+        node.world.checker.count(f"fault at split step: {step}")
+        node.world.after(
+            0, partial(_do, node.world, replace(fault, node=fault.node or node.node)), kind=EventKind.FAULT
+        )
 
 
 def _do(world: World, fault: Fault) -> None:
@@ -104,6 +119,10 @@ def _do(world: World, fault: Fault) -> None:
                 world.slow.pop(_link(fault), None)
 
             world.after(fault.for_ms * MS, restore_speed, kind=EventKind.FAULT)
+        case "silence catalog":
+            world.catalog_silent_until_ns = max(world.catalog_silent_until_ns, world.now_ns + fault.for_ms * MS)
+        case "cancel splits":
+            _cancel_splits(world)
         case "crash all":
             for each in world.nodes.values():
                 if each.server is not None:
@@ -142,6 +161,18 @@ def _clone(node: SimulatedNode, fault: Fault) -> None:
     impostor.restart()
 
 
+def _cancel_splits(world: World) -> None:
+    """Cancels the running splits through the catalog's leader, so that the cancel takes effect as soon as it can."""
+    leader = _leader(world, 0)
+    if leader is None:
+        return
+    node = world.nodes[leader]
+    for job in node.engine.metadata.open_jobs():
+        if isinstance(job.spec, SplitSpec) and job.state is JobState.RUNNING:
+            cancel = partial(cancel_job, job_id=job.id, now_ms=node.clock.wall_ms())
+            world.after(0, partial(node.engine.replicated_metadata.update, cancel, lambda _: None), node=node)
+
+
 def _visit(world: World, node: NodeId) -> None:
     if not world.healed:
         visit(world, world.nodes[node])
@@ -160,7 +191,8 @@ def _leader(world: World, number: int) -> NodeId | None:
     """Returns the node of the newest leader of the shard that `number` selects. That is seldom the catalog, which no
     client reads.
     """
-    shard = 1 + number % world.plan.shards if number % 8 else 0
+    shards = world.splits.needed()
+    shard = shards[number % len(shards)] if number % 8 else 0
     leading = [
         (replica.raft.term, node.node)
         for node in world.nodes.values()

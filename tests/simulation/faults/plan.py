@@ -41,6 +41,25 @@ FIRST_VARIED_STATE_SEED = 1000
 """The lowest seed that draws how its states behave. Tests name lower seeds for their other faults."""
 FIRST_DAMAGED_SEED = 1060
 """The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
+FIRST_SPLIT_SEED = 1_798_440_000
+"""The lowest seed that may draw splits. Tests name lower seeds, whose plans must not change."""
+SPLIT_SHARE = 0.4
+SPLIT_STEPS = (
+    "listed",
+    "created",
+    "importing",
+    "slowed",
+    "paused",
+    "comparing",
+    "closing",
+    "closed",
+    "opened",
+    "aborted",
+    "recorded",
+    "removed",
+)
+"""The steps of a split at which a fault may hit, as `SplitChecker` reports them."""
+HOUR_MS = 3_600_000
 
 
 class Extremes(random.Random):
@@ -69,6 +88,10 @@ class Fault:
     """A parameter whose meaning depends on `kind`: a random number to choose by, disk operations to wait, or
     milliseconds to jump.
     """
+    step: str = ""
+    """One of `SPLIT_STEPS`, if the fault waits from `at_ms` on until a split reaches that step. Without a `node`, it then
+    hits the node that has reached it.
+    """
 
     def __str__(self) -> str:
         who = f" n{self.node}" if self.node else ""
@@ -78,6 +101,8 @@ class Fault:
             rest.append(f"for {self.for_ms} ms")
         if self.number:
             rest.append(f"[{self.number}]")
+        if self.step:
+            rest.append(f"at the next split step {self.step!r}")
         return f"{self.at_ms:6} ms  {self.kind}{who}{other} {' '.join(rest)}".rstrip()
 
 
@@ -169,12 +194,22 @@ class Plan:
     """Whether a database soon reaches the size limit that only a blocking checkpoint can raise."""
     closes_when_idle: bool = False
     """Whether a database asks for a checkpoint after every commit, as an idle one does so that it can be closed."""
+    split_every_ms: int = 0
+    """The longest pause between two splits that an operator asks for; see `workloads.splits`. With 0 there are none."""
+    split_retention_ms: int = ClusterSettings().split_retention_ms
+    copy_bytes_per_second: int = 0
+    """The setting `jobs.bytes-per-second`, which paces the copy of a split."""
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
     def cluster_settings(self) -> ClusterSettings:
         """Returns the cluster's settings, in which the balancer either reacts within a second or is off."""
-        settings = ClusterSettings(read_leases=self.read_leases, jobs_moves_max=self.moves_max)
+        settings = ClusterSettings(
+            read_leases=self.read_leases,
+            jobs_moves_max=self.moves_max,
+            split_retention_ms=self.split_retention_ms,
+            jobs_bytes_per_second=self.copy_bytes_per_second,
+        )
         if self.planner:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0, split=False)
         return replace(settings, heal=False, balance=False, balance_leaders=False, split=False)
@@ -219,10 +254,19 @@ class _Script:
             at_ms += 1 + self.draw.randrange(2 * mean_ms)
 
 
-def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
+def draw_plan(
+    seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False, splits: bool = False
+) -> Plan:
     """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
-    fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints.
+    fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints. Two fifths of all
+    these also split shards, and with `splits` all do.
     """
+    plan = _draw_without_splits(seed, safety_ms, budget, planner=planner)
+    drawn = seed >= FIRST_SPLIT_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
+    return with_splits(plan) if splits or drawn else plan
+
+
+def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, planner: bool) -> Plan:
     if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
         return leased(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 5:
@@ -354,6 +398,94 @@ def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         pipelines=0,
         pause_ms_max=60,
         reads=0.2,
+    )
+
+
+def splitting(seed: int) -> Plan:
+    """Returns a short plan with many splits for its CPU time: a fast cluster, and no faults but those aimed at them."""
+    draw, plan = random.Random(f"mostly splits {seed}"), _draw_plan(seed, 5_000)
+    settings = EngineSettings(
+        election_timeout_ticks=5,
+        heartbeat_ticks=1,
+        quiesce_after_ticks=draw.choice([0, 3]),
+        log_bytes_per_checkpoint=draw.choice([2_000, 1 << 20, 1 << 20]),
+        sync_inline_below_ns=-1,
+    )
+    plan = replace(
+        plan,
+        faults=(),
+        settings=settings,
+        nodes=draw.choice([3, 3, 4]),
+        spares=0,
+        shards=1,
+        delay_ms_max=draw.choice([1, 10]),
+        sync_ms_max=draw.choice([2, 20]),
+        turn_us_max=0,
+        operate_every_ms=0,
+        clones=False,
+        flips_node=0,
+        degraded="",
+        restless=False,
+        features=(),
+        clients=2,
+        counters=1,
+        pipelines=draw.choice([0, 1]),
+        pause_ms_max=120,
+        value_bytes_max=1,
+    )
+    return replace(with_splits(plan), split_every_ms=300)
+
+
+def with_splits(plan: Plan) -> Plan:
+    """Returns the plan with an operator who splits shards, and with faults that wait for the steps of those splits."""
+    draw = random.Random(f"splitting {plan.seed}")
+    # A split takes dozens of round trips and needs all nodes of its shards, so most plans get fewer other faults. Those
+    # with damage or copies keep all, because those depend on each other.
+    share = 1 if plan.budget or plan.clones else draw.choice([0.1, 0.3, 1])
+    script = _Script(
+        draw, plan.safety_ms, [each for each in plan.faults if each.kind == "lose" or draw.random() < share]
+    )
+    kinds = [
+        "crash",
+        "crash",
+        "crash all",
+        "crash leader",
+        "crash at write",
+        "isolate",
+        "pause",
+        "full disk",
+        "slow disk",
+    ]
+    kinds = draw.sample([*kinds, "transfer", "lose state", "silence catalog", "cancel splits", "cancel splits"], 4)
+
+    def aimed(at_ms: int) -> Fault:
+        kind, node = draw.choice(kinds), draw.choice([0, 0, draw.randint(1, plan.nodes)])
+        for_ms = draw.choice([1_000, 3_000] if kind == "silence catalog" else [10, 200, 1_200])
+        number = {"crash at write": draw.randrange(8), "full disk": 0}.get(kind, draw.getrandbits(8))
+        how = draw.choice(ENDS) if kind.startswith("crash") else ""
+        return Fault(at_ms, kind, node, for_ms=for_ms, how=how, number=number, step=draw.choice(SPLIT_STEPS))
+
+    script.faults += [aimed(0) for _ in range(draw.choice([0, 2, 4]))]
+    script.every(draw.choice([700, 2_000]), aimed)
+    if draw.random() < 0.4:
+        # From then on, the time of the first shards is an hour behind all wall clocks.
+        at_ms = draw.randrange(500, 2_500)
+        script.faults += [Fault(at_ms, "clock", node + 1, number=HOUR_MS) for node in range(plan.nodes + plan.spares)]
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        settings=replace(plan.settings, split_batch_bytes=draw.choice([2 << 10, 8 << 10, 512 << 10])),
+        split_every_ms=draw.choice([300, 1_500]),
+        # The balancer must wait until a closed shard has left a node.
+        split_retention_ms=draw.choice([1_000, 3_000] if plan.planner else [1_000, 1_000, plan.split_retention_ms]),
+        copy_bytes_per_second=draw.choice([0, 0, 20_000]),
+        shards=min(plan.shards, 2),
+        loss=min(plan.loss, draw.choice([0.0, 0.01, 0.05])),
+        delay_ms_max=min(plan.delay_ms_max, draw.choice([1, 10, 10, 100])),
+        sync_ms_max=min(plan.sync_ms_max, draw.choice([2, 20, 20, 100])),
+        operate_every_ms=plan.operate_every_ms and max(plan.operate_every_ms, draw.choice([600, 3_000])),
+        clients=min(plan.clients, 3),
+        pause_ms_max=max(plan.pause_ms_max, 40),
     )
 
 

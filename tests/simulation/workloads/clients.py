@@ -108,7 +108,7 @@ class _Sink:
         self._generation = node.generation
         self._done = done
         self._over = False
-        self._newest = world.checker.newest(world.shard_of(event.key))
+        self._newest = {shard: world.checker.newest(shard) for shard in world.shards_of(event.key)}
 
     def deliver(self, replies: list[Reply]) -> None:
         if self._over or self._node.generation != self._generation:
@@ -121,7 +121,7 @@ class _Sink:
             event.status = "fail" if result.definite else "unknown"
         elif isinstance(result, GetResult):
             event.end_ns, event.status, event.revision = self._world.now_ns, "ok", result.revision
-            self._world.checker.read(reply.shard, reply.index, self._newest)
+            self._world.checker.read(reply.shard, reply.index, self._newest.get(reply.shard, 0))
             if result.entry is not None:
                 event.value, event.mod_revision = result.entry.value, result.entry.mod_revision
         else:

@@ -11,7 +11,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftcache.errors import RaftCacheError, SessionExpired
+from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
 from raftcache.ids import ShardId, Slot, UserId
 from raftcache.shard.request import Reply, Request
 from raftcache.shard.settings import MS
@@ -47,6 +47,8 @@ class Counter:
 
     world: World
     number: int
+    loses_replies: bool = False
+    """Whether half of the replies are lost, and the retry comes seconds later, when the shard may be split or gone."""
     stopped: bool = False
     acknowledged: int = 0
     unknown: int = 0
@@ -104,15 +106,29 @@ class Counter:
 
     def _answered(self, result: Result | RaftCacheError | None) -> None:
         pause_ns = self.random.randrange(1, 150) * MS
-        if isinstance(result, IncrementResult):
+        if (
+            isinstance(result, IncrementResult)
+            and self.loses_replies
+            and not self.stopped
+            and self.random.random() < 0.5
+        ):
+            self.retries += 1
+            self.world.after(self.random.choice([500, 2_500]) * MS, self._increment, kind=EventKind.CLIENT)
+        elif isinstance(result, IncrementResult):
             self.acknowledged += 1
             assert self.values is not None
             if self.values and result.value <= self.values[-1]:
                 self.problem = f"counter {self.number} went from {self.values[-1]} to {result.value}"
             self.values.append(result.value)
             self.world.after(pause_ns, self._next, kind=EventKind.CLIENT)
+        elif isinstance(result, WrongShard):
+            # A split has closed the session's shard, which says that no attempt has counted.
+            self.world.checker.count("writes refused by a closed shard")
+            self.session = 0
+            self.world.after(pause_ns, self._next, kind=EventKind.CLIENT)
         elif isinstance(result, SessionExpired):
             # A retry whose first attempt may have counted.
+            self.world.splits.on_session_expired(self.shard)
             self.unknown += 1
             self.session = 0
             self.world.after(pause_ns, self._next, kind=EventKind.CLIENT)

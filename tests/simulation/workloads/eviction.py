@@ -48,7 +48,7 @@ class EvictionWorkload(Feature):
     def unfinished(self) -> list[str]:
         left = []
         for replica, machine in self._states():
-            if self._number not in machine.namespaces.evicting:
+            if self._number not in machine.namespaces.evicting or not machine.is_open:
                 continue
             if machine.namespaces.is_over_share(self._number):
                 left.append(f"replica {replica.replica_id} is beyond its share")

@@ -48,7 +48,7 @@ class ExpiryWorkload(Feature):
             for node in self.world.nodes.values()
             if node.engine is not None
             for replica in node.engine.replicas.values()
-            if replica.machine is not None
+            if replica.is_open
             and any(key.startswith(b"expiring") for key in replica.machine.expiries.of(0).first(1 << 62, 100))
         ]
 
@@ -71,30 +71,32 @@ class ExpiryWorkload(Feature):
         """Checks that the log has reached the key's expiry time. It runs after the event that brought the reply, when
         the invariant checker has seen what was applied.
         """
-        if self.world.checker.clocks_ms[self.world.shard_of(story.put.key)] < story.expiry_ms:
+        clocks_ms = self.world.checker.clocks_ms
+        if max(clocks_ms.get(shard, 0) for shard in self.world.shards_of(story.put.key)) < story.expiry_ms:
             self.world.fail("expired by the log", f"{story.put.key!r} is missed, and the next leader may bring it back")
 
     def _read(self, story: KeyHistory) -> None:
         self.ask(Get(story.put.key), partial(self._on_read, story, self.world.now_ns, self._leader_time(story.put.key)))
 
-    def _leader_time(self, key: bytes) -> tuple[int, int]:
-        """Returns the term and the shard time of the newest leader of the key's shard that knows the time, or zeros."""
+    def _leader_time(self, key: bytes) -> tuple[int, int, int]:
+        """Returns the key's shard, and the term and shard time of its newest leader that knows the time, or zeros."""
         times = [
-            (replica.raft.term, replica.clock.now_ms(node.clock.monotonic_ns()))
+            (replica.shard, replica.raft.term, replica.clock.now_ms(node.clock.monotonic_ns()))
             for node in self.world.nodes.values()
             if node.engine is not None
             and (replica := node.engine.local(self.world.shard_of(key))) is not None
             and replica.is_clock_synced
         ]
-        return max(times, default=(0, 0))
+        return max(times, default=(0, 0, 0))
 
-    def _on_read(self, story: KeyHistory, sent_ns: int, leader_time: tuple[int, int], outcome: Outcome) -> None:
+    def _on_read(self, story: KeyHistory, sent_ns: int, leader_time: tuple[int, int, int], outcome: Outcome) -> None:
         put, sliding = story.put, story.put.ttl_kind is TtlKind.SLIDING
         if isinstance(outcome, GetResult) and outcome.entry is not None:
             story.expiry_ms = outcome.entry.expiry_ms
-            term, sent_ms = leader_time
-            # A later leader may continue from an earlier time.
-            if story.expiry_ms <= sent_ms and term == max(self.world.checker.log(self.world.shard_of(put.key)).leaders):
+            shard, term, sent_ms = leader_time
+            # A later leader may continue from an earlier time, and so may the child of a split.
+            is_newest = shard == self.world.shard_of(put.key) and term == max(self.world.checker.log(shard).leaders)
+            if story.expiry_ms <= sent_ms and is_newest:
                 self.world.fail("due key read", f"{put.key!r} expires at {story.expiry_ms}, and is found at {sent_ms}")
             if story.misses:
                 self.world.fail("came back", f"{put.key!r} was expired, and has {outcome.entry.ttl_ms} ms left now")

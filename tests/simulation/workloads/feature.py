@@ -66,6 +66,6 @@ class Feature:
         """Returns an upper bound on how far the time of the key's shard has advanced since `since_ns`, allowing for
         clock drift and for jumps after outages.
         """
-        world, shard = self.world, self.world.shard_of(key)
-        outages_ms = sum(passed_ms for at_ns, of, passed_ms in world.outages if of == shard and at_ns >= since_ns)
+        world, shards = self.world, self.world.shards_of(key)
+        outages_ms = sum(passed_ms for at_ns, of, passed_ms in world.outages if of in shards and at_ns >= since_ns)
         return (world.now_ns - since_ns) * (100 + world.plan.clock_drift_percent) // 100 // MS + outages_ms + 2

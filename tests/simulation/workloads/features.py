@@ -3,7 +3,7 @@
 import random
 from dataclasses import replace
 
-from tests.simulation.faults.plan import Plan, draw_plan
+from tests.simulation.faults.plan import Plan, draw_plan, splitting
 from tests.simulation.workloads.eviction import EvictionWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.feature import Feature
@@ -11,6 +11,7 @@ from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
 from tests.simulation.workloads.redis_collections import HashWorkload, PopWorkload, QueueWorkload
+from tests.simulation.workloads.splits import SplitWorkload
 from tests.simulation.workloads.watches import WatchWorkload
 
 FEATURES: dict[str, type[Feature]] = {
@@ -34,6 +35,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     """Returns the feature workloads of a plan. Each is drawn independently, so adding one does not change the
     others.
     """
+    if plan.split_every_ms:
+        return [*features_of(replace(plan, split_every_ms=0)), SplitWorkload]
     if plan.planner:
         return [JobWorkload, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
@@ -43,6 +46,11 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     if plan.seed >= FIRST_REDIS_SEED and redis.random() < SHARE:
         drawn.append(redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload]))
     return drawn if plan.seed >= FIRST_SEED else []
+
+
+def splitting_with(seed: int, *features: str) -> Plan:
+    """Returns the seed's plan with many splits, and with exactly these other features."""
+    return replace(splitting(seed), features=features)
 
 
 def plan_with(seed: int, *features: str) -> Plan:

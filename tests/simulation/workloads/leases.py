@@ -55,7 +55,7 @@ class WithLeases(Feature):
             for node in self.world.nodes.values()
             if node.engine is not None
             for replica in node.engine.replicas.values()
-            if replica.machine is not None and any(map(replica.machine.keys_in, (LEASES, MEMBERS, LOCKS)))
+            if replica.is_open and any(map(replica.machine.keys_in, (LEASES, MEMBERS, LOCKS)))
         ]
 
     def set_clocks(self) -> None:

@@ -133,7 +133,8 @@ class Operator:
 
     def _changed(self, metadata: ClusterMetadata, shard_id: ShardId, action: str, seed: float) -> ClusterMetadata:
         """Returns the metadata with the change begun. It must be pure, so all random choices come from `seed`."""
-        shard = metadata.shards[shard_id]
+        if (shard := metadata.shards.get(shard_id)) is None:
+            raise PreconditionFailed("the shard is gone after a split")
         here = [placed.node for placed in shard.replicas]
         free = [node for node in sorted(metadata.nodes) if node not in here]
         if shard.change is not None:

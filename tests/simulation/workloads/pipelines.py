@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftcache.errors import RaftCacheError, SessionExpired
+from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
@@ -61,7 +61,8 @@ class _Sent:
 @dataclass(slots=True)
 class Pipeline:
     """A client that keeps several commands in flight under one session. If the session expires, it moves to new keys,
-    because the outcome of its open commands is unknown.
+    because the outcome of its open commands is unknown. If a split closes its shard, it learns the outcome of each open
+    command there, and goes on with the same keys in a new session.
     """
 
     world: World
@@ -71,7 +72,9 @@ class Pipeline:
     session: int = 0
     shard: ShardId = ShardId(-1)
     sent: list[_Sent] = field(default_factory=list)
-    """All commands of this session, by their sequence numbers."""
+    """All commands on the present keys, in order, except those that a closed shard has refused."""
+    sequence: int = 0
+    is_shard_closed: bool = False
     values: int = 0
     random: random.Random = field(init=False)
 
@@ -105,7 +108,7 @@ class Pipeline:
 
         def opened(result: Result | RaftCacheError | None) -> None:
             if isinstance(result, SessionResult):
-                self.session = result.session
+                self.session, self.sequence, self.is_shard_closed = result.session, 0, False
                 self._go_on()
             else:
                 self._later(self._open)
@@ -117,8 +120,13 @@ class Pipeline:
         """Sends another command if the window allows it, and schedules the next call."""
         if self.stopped or not self.session:
             return
-        if len(self._open_commands) < self.world.plan.pipeline_window:
-            command = _Sent(len(self.sent) + 1, self._draw(), self.world.now_ns)
+        if self.is_shard_closed and not self._open_commands:
+            self.session = 0
+            self._open()
+            return
+        if len(self._open_commands) < self.world.plan.pipeline_window and not self.is_shard_closed:
+            self.sequence += 1
+            command = _Sent(self.sequence, self._draw(), self.world.now_ns)
             self.sent.append(command)
             self._send(command, self.session)
         self._later(self._go_on, self.world.plan.pause_ms_max + 1)
@@ -154,7 +162,12 @@ class Pipeline:
                 command.result, command.end_ns = result, self.world.now_ns
                 if self.random.random() < LATE_COPIES:
                     self._later(lambda: self._copy(command, stamp), 2_000)
+            elif isinstance(result, WrongShard):
+                self.world.checker.count("writes refused by a closed shard")
+                self.sent.remove(command)
+                self.is_shard_closed = True
             elif isinstance(result, SessionExpired):
+                self.world.splits.on_session_expired(self.shard)
                 self.session, self.sent = 0, []
                 self.generation += 1
                 self._later(self._open)
@@ -197,8 +210,8 @@ class Pipeline:
             return []
         found, state = replay(self.sent)
         for node in self.world.nodes.values():
-            replica = node.engine.local(self.shard) if node.engine is not None else None
-            if replica is not None and replica.is_leader and replica.machine is not None:
+            replica = node.engine.local(self.world.shard_of(self._keys()[0])) if node.engine is not None else None
+            if replica is not None and replica.is_leader and replica.is_open:
                 for key in self._keys():
                     result = replica.machine.read(Get(key), slot_of(key))
                     assert isinstance(result, GetResult), result

@@ -1,8 +1,8 @@
 """Namespaces that do not evict. One after the other is created, filled in bursts that favour one shard, and dropped.
 
 quota exceeded      more keys were acknowledged than the limit allows; nobody deletes any
-lent twice          the newest shares of the shards add up to more than the limit
-write after drop    a put succeeded in a shard that had called the namespace dropped before the put was sent
+lent twice          the newest shares of the open shards add up to more than the limit
+write after drop    a put succeeded in a shard that, or whose ancestor, had called the namespace dropped before
 in the end          every shard has the metadata's namespaces, and no record of a dropped one
 """
 
@@ -51,7 +51,7 @@ class QuotaWorkload(Feature):
             for node in self.world.reachable()
             if node.engine is not None
             for replica in node.engine.replicas.values()
-            if (machine := replica.machine) is not None and machine.ranges and not replica.stopped
+            if (machine := replica.machine) is not None and machine.ranges and machine.is_open and not replica.stopped
             if machine.namespaces.dropped_with_keys()
             or machine.namespaces.allocation.epoch < node.engine.metadata.namespaces.epoch
         ]
@@ -60,7 +60,9 @@ class QuotaWorkload(Feature):
         if machine.namespaces.allocation.stamp <= self._allotments.get(machine.shard, FIRST_ALLOCATION).stamp:
             return
         self._allotments[machine.shard] = machine.namespaces.allocation
-        shares = [share for allotment in self._allotments.values() for share in allotment.shares]
+        # The checker of splits may not have seen yet that this shard's parent is closed.
+        closed = {*self.world.splits.closed, machine.ownership.parent}
+        shares = [share for shard, each in self._allotments.items() if shard not in closed for share in each.shares]
         for number in self._stories:
             parts = [share.keys_max for share in shares if share.namespace.number == number]
             if sum(parts) > KEYS_MAX:
@@ -88,13 +90,14 @@ class QuotaWorkload(Feature):
             for _ in range(self.random.randint(1, 8)):
                 self._written += 1
                 put = Put(b"{%d}%d" % (tag, self._written), b"v", namespace=number)
-                shard = self.world.shard_of(put.key)
-                self.ask(put, partial(self._on_put, story, shard, shard in story.dropped_in))
+                shards = self.world.shards_of(put.key)
+                self.ask(put, partial(self._on_put, story, shards[-1], not story.dropped_in.isdisjoint(shards)))
         self.later(400, self._burst)
 
     def _on_put(self, story: NamespaceHistory, shard: ShardId, late: bool, outcome: Outcome) -> None:
         if isinstance(outcome, NamespaceNotFound):
-            story.dropped_in.add(shard)
+            if shard not in self.world.splits.closed:  # Otherwise one of its children may have replied.
+                story.dropped_in.add(shard)
             self.world.checker.count("puts to dropped namespaces")
         elif isinstance(outcome, QuotaExceeded):
             self.world.checker.count("puts beyond a quota")

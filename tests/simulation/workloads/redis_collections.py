@@ -87,7 +87,8 @@ class ScenarioWorkload(Feature):
             self._unread = list(self.scenario.keys)
         self._read_next()
         left = [f"{key} cannot be read" for key in self._unread]
-        return left + [f"shard {each.shard} has unused pages" for each in self._machines() if each.keys_in(GARBAGE)]
+        unclean = [each.shard for each in self._machines() if each.is_open and each.keys_in(GARBAGE)]
+        return left + [f"shard {shard} has unused pages" for shard in unclean]
 
     def _machines(self) -> list[StateMachine]:
         """Returns the state machines of all running replicas."""
@@ -109,7 +110,7 @@ class ScenarioWorkload(Feature):
             elif verdict.kind == "unknown":
                 self.world.checker.count("Redis histories that could not be judged")
         for machine in self._machines():
-            if problem := page_problem(machine):
+            if not machine.table.is_filling and (problem := page_problem(machine)):
                 self.world.fail("pages", problem)
 
 

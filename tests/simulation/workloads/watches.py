@@ -8,10 +8,10 @@ in the end                  every watcher has reached its shards' revisions
 from functools import partial
 
 from raftcache.errors import Compacted, InvalidRequest, RaftCacheError
-from raftcache.ids import ShardId
 from raftcache.shard.settings import MS
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
-from raftcache.statemachine.model.watch_position import WatchPosition
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition
 from raftcache.statemachine.operations import Delete, Put, Transaction, WriteResult
 from raftcache.statemachine.tables.changes import Change
 from tests.simulation.workloads.feature import Feature, Outcome
@@ -34,7 +34,8 @@ class WatchWorkload(Feature):
     random_stream = "Watching"
 
     def start(self) -> None:
-        self.acknowledged: dict[ShardId, int] = {}
+        self.acknowledged: dict[int, int] = {}
+        """The revision of the last acknowledged write to each slot."""
         self._followers = [WatchClient(self, selection) for selection in SELECTIONS]
         for follower in self._followers:
             follower.act()
@@ -42,21 +43,20 @@ class WatchWorkload(Feature):
 
     def unfinished(self) -> list[str]:
         return [
-            f"a watcher is at revision {revision} of shard {shard}"
+            f"a watcher at {follower.reached} lacks revision {self.acknowledged[slot]} of slot {slot}"
             for follower in self._followers
-            for shard, revision in follower.reached.items()
-            if revision < self.acknowledged.get(shard, 0)
+            for slot in follower.slots_behind(self.acknowledged)
         ]
 
     def _write(self) -> None:
         tag = b"{w%d}" % self.random.randrange(4)
         a, b = Put(tag + b"a", b"%d" % self.world.now_ns), Put(tag + b"b", b"")
         operation = self.random.choice([a, Put(a.key, b"", ttl_ms=50), Delete(a.key), Transaction((), (b, a))])
-        self.ask(operation, partial(self._on_written, self.world.shard_of(tag)))
+        self.ask(operation, partial(self._on_written, slot_of(tag)))
 
-    def _on_written(self, shard: ShardId, outcome: Outcome) -> None:
+    def _on_written(self, slot: int, outcome: Outcome) -> None:
         if isinstance(outcome, WriteResult):
-            self.acknowledged[shard] = outcome.revision
+            self.acknowledged[slot] = outcome.revision
         self.later(100, self._write)
 
 
@@ -66,7 +66,7 @@ class WatchClient:
     def __init__(self, feature: WatchWorkload, selection: WatchFilter) -> None:
         self.feature, self.world, self.selection = feature, feature.world, selection
         self.position = ""
-        self.reached: dict[ShardId, int] = {}
+        self.reached: list[RevisionSpan] = []
         self.connection: WatchAttempt | None = None
 
     def act(self) -> None:
@@ -79,7 +79,7 @@ class WatchClient:
                 self.connection = None
         elif nodes := [node for node in self.world.reachable() if node.engine is not None]:
             if not calm and random.random() < 0.2:
-                self.position, self.reached = "", {}
+                self.position, self.reached = "", []
             connection = self.connection = WatchAttempt(self, random.choice(nodes))
         if connection is not None:
             self.world.after(0, connection.tell_node, kind=EventKind.CLIENT, node=connection.node)
@@ -88,19 +88,43 @@ class WatchClient:
         """Advances to `position`, and checks that `told` is exactly what changed since the last one. None means that
         the watch starts anew.
         """
-        reached = {self.world._slot_table[lo]: revision for lo, _, revision in WatchPosition.decode(position).spans}
+        reached = WatchPosition.decode(position).spans
         if told is not None:
-            lo, hi = self.selection.lo, self.selection.hi or b"\xff"
-            due = [
-                change
-                for shard, revision in reached.items()
-                for passed in range(self.reached[shard] + 1, revision + 1)
-                for change in self.world.checker.changes.get((shard, passed), [])
-                if lo <= change.key < hi
+            # A split divides a span, so the new spans are compared with the old ones that they overlap.
+            moves = [
+                (max(lo, old_lo), min(hi, old_hi), before, after)
+                for lo, hi, after in reached
+                for old_lo, old_hi, before in self.reached
+                if before != after and max(lo, old_lo) < min(hi, old_hi)
             ]
-            if due != told or any(revision < self.reached[shard] for shard, revision in reached.items()):
+            due = self._changes_in(moves)
+            if due != told or any(after < before for _, _, before, after in moves):
                 self.world.fail("a watcher missed nothing", f"from {self.reached} to {reached}: {told}, and not {due}")
         self.position, self.reached = position, reached
+
+    def _changes_in(self, moves: list[tuple[int, int, int, int]]) -> list[Change]:
+        """Returns the selected changes that the `moves` pass, each of which has a range of slots, and a revision before
+        and after.
+        """
+        first, end = self.selection.lo, self.selection.hi or b"\xff"
+        revisions = sorted({passed for _, _, before, after in moves for passed in range(before + 1, after + 1)})
+        return [
+            change
+            for shard in self.world.splits.slots
+            for passed in revisions
+            for change in self.world.checker.changes.get((shard, passed), [])
+            if first <= change.key < end
+            and any(lo <= slot_of(change.key) < hi and before < passed <= after for lo, hi, before, after in moves)
+        ]
+
+    def slots_behind(self, acknowledged: dict[int, int]) -> list[int]:
+        """Returns the slots in which the watcher has not reached the revision that `acknowledged` has for them."""
+        return [
+            slot
+            for lo, hi, at in self.reached
+            for slot, revision in acknowledged.items()
+            if lo <= slot < hi and at < revision
+        ]
 
 
 class WatchAttempt:
@@ -142,7 +166,7 @@ class WatchAttempt:
             self.progressed(position)
         elif self._is_open:
             follower.move(position, None)
-            if any(revision < self._acknowledged.get(shard, 0) for shard, revision in follower.reached.items()):
+            if follower.slots_behind(self._acknowledged):
                 follower.world.fail("from now", f"it begins at {follower.reached}, before {self._acknowledged}")
 
     def changed(self, events: WatchEvents, position: str) -> None:

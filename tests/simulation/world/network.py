@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -71,6 +71,8 @@ class SimulatedNetwork:
         world, owner = self._world, self._owner
         waiting, self._waiting = self._waiting, []
         for node, shard, message in waiting:
+            if shard == CATALOG_SHARD and world.now_ns < world.catalog_silent_until_ns:
+                continue
             # Each message gets its own frame, so that it is lost or delayed independently.
             data = section((shard, message))
             for _ in range(world.copies(owner.node, node)):

@@ -231,6 +231,9 @@ class SimulatedNode:
     def end(self, reason: str, how: str, for_ms: int) -> None:
         """Ends the process in the way `how` (one of `plan.ENDS`), and schedules a restart after `for_ms`."""
         world = self.world
+        if world.plan.split_every_ms:
+            # In its last event, the process may have closed a shard and sent the commands that open the children.
+            world.splits.look(self)
         self.generation += 1
         self.server = None
         if self.redis is not None:

@@ -31,6 +31,7 @@ from raftcache.statemachine.model.slots import slot_of
 from tests.simulation.checkers.history import History
 from tests.simulation.checkers.invariants import InvariantChecker
 from tests.simulation.checkers.read_index import ReadIndexChecker
+from tests.simulation.checkers.splits import SplitChecker
 from tests.simulation.faults.damage_budget import DamageBudget
 from tests.simulation.faults.plan import Plan, draw_plan
 from tests.simulation.workloads.clients import visit
@@ -81,6 +82,7 @@ class World:
         self.budget = DamageBudget(self)
         self.history = History()
         """The operations of all clients, with their results."""
+        self.splits = SplitChecker(self)
         self.redis_settings: RedisSettings | None = None
         """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
         self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
@@ -95,6 +97,8 @@ class World:
         """If not 0, the next leader that sends a heartbeat to a learner is cut off with only that learner, for this
         long.
         """
+        self.catalog_silent_until_ns = 0
+        """The time until which the catalog's Raft messages are lost, so that it has no leader."""
         self.outages: list[tuple[int, ShardId, int]] = []
         """Each time that a shard's time was advanced by the wall clocks: when, which shard, and by how many
         milliseconds.
@@ -109,7 +113,6 @@ class World:
         self._sequence = 0
         self._arrivals: dict[tuple[NodeId, NodeId], int] = {}
         """When the last message of each directed link arrives."""
-        self._slot_table: list[ShardId] = []
         self._trace = hashlib.blake2b(digest_size=16)
         self.nodes: dict[NodeId, SimulatedNode] = {
             NodeId(number): SimulatedNode(self, NodeId(number))
@@ -311,8 +314,12 @@ class World:
         ]
 
     def shard_of(self, key: bytes) -> ShardId:
-        """Returns the shard that owns the key. Slots never move in the simulator."""
-        return self._slot_table[slot_of(key)]
+        """Returns the shard that really owns the key now. The nodes may not know that yet."""
+        return self.splits.owner(slot_of(key))
+
+    def shards_of(self, key: bytes) -> list[ShardId]:
+        """Returns the shards that have owned the key so far, the present one last."""
+        return self.splits.owners_so_far(slot_of(key))
 
     def replicas_of(self, node: SimulatedNode) -> list[ReplicaId]:
         """Returns the replicas in the node's log, whether the node runs or not."""
@@ -332,7 +339,7 @@ class World:
         entries = [node.server.entry for node in first if node.server is not None]
         plan = initial_metadata(self.cluster, entries, self.plan.shards)
         plan = replace(plan, settings=self.plan.cluster_settings())
-        self._slot_table = plan.slot_table()
+        self.splits.start(plan)
         for node in first:
             assert node.server is not None
             for _ in node.server.init_steps(plan):
@@ -344,6 +351,7 @@ class World:
         """Ends all faults of the nodes in `core`. The other nodes stay as they are, and are cut off."""
         self.healed = core
         self.slow.clear()
+        self.catalog_silent_until_ns = 0
         self._arrivals.clear()
         self.cuts = {(a, b): 1 for a in self.nodes for b in self.nodes if a != b and (a not in core) | (b not in core)}
         self.note(0, f"healed: {sorted(core)}")
