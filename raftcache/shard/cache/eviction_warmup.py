@@ -1,7 +1,7 @@
 """Warms up a replica's eviction order, so that any replica can take over as leader and evict the right keys.
 
-Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot or a
-change of policy, it lacks the keys that are already stored. It gets them from two sources:
+Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot, a split
+or a change of policy, it lacks the keys that are already stored. It gets them from two sources:
 
     1. a replica whose order is complete      order and use counts,  the next victims first
     2. the stored records                     all remaining keys, by the time of their last write
@@ -9,7 +9,8 @@ change of policy, it lacks the keys that are already stored. It gets them from t
 Rules of this file:
 - an order is created only when its replica has caught up, because replayed entries would look like recent use;
 - a node takes one step of about a millisecond at a time, with I/O in between, round-robin over its orders;
-- another replica decides only the order: each key that it names is looked up here.
+- another replica decides only the order: each key that it names is looked up here;
+- just after a split no replica of a new shard has an order, so they copy that of the closed parent.
 """
 
 from collections import deque
@@ -20,7 +21,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ReplicaId
+from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.cache.read_gossip import peers_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -88,8 +89,8 @@ class EvictionWarmup:
         """The unfinished warm-ups, served round-robin.
         Invariant: if there are any, one step or one request is under way for the first.
         """
-        self._exports: dict[tuple[NodeId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
-        """For each node and order that it is copying from here: the iterator over the remaining keys, and the time of
+        self._exports: dict[tuple[ReplicaId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
+        """For each replica and order that it is copying from here: the iterator over the remaining keys, and the time of
         its last request.
         """
 
@@ -119,7 +120,8 @@ class EvictionWarmup:
         for number in [number for number, policy in policies.items() if type(policy) is not wanted.get(number)]:
             del policies[number]
         for number, kind in wanted.items():
-            if number not in policies and (replica.is_clock_synced or replica.staleness.caught_up_ns is not None):
+            is_caught_up = replica.is_clock_synced or replica.staleness.caught_up_ns is not None
+            if number not in policies and is_caught_up and replica.is_open:
                 policies[number] = kind()
                 self._begin(replica, table, number)
 
@@ -127,15 +129,28 @@ class EvictionWarmup:
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
         """Starts to fill a namespace's new eviction order in the background, first from the order of another replica
-        (the leader's if possible), then from the stored records. The order of an empty namespace is complete at once.
+        (the leader's if possible) or else of the shard from which this one was split, then from the stored records. The order of an empty namespace is complete at once.
         """
         policy = table.eviction_policies[namespace]
         policy.complete = not table.namespaces.usage(namespace).keys
         if not policy.complete:
             sources = sorted(peers_of(replica, self._registry), key=lambda peer: peer[0] != replica.raft.leader)
+            sources += self._parent_replicas(replica)
             self._tasks.append(WarmupTask(replica, table, namespace, policy, table.revision, sources, deque()))
             if len(self._tasks) == 1:
                 self._env.scheduler.call_soon(self._step)
+
+    def _parent_replicas(self, replica: Replica) -> list[tuple[ReplicaId, NodeId]]:
+        """Returns the replicas, with their nodes, of the shard from which that of `replica` was split, if it still
+        exists. Its leader comes first, because it has seen the most reads.
+        """
+        parent = CATALOG_SHARD if replica.machine is None else replica.machine.ownership.parent
+        listed = self._registry.metadata.shards.get(parent)
+        if parent == CATALOG_SHARD or listed is None:
+            return []
+        leader = self._registry.known_leader(parent)
+        found = [(placed.replica, placed.node) for placed in listed.replicas]
+        return [each for each in found if each[1] == leader] + [each for each in found if each[1] != leader]
 
     def _is_wanted(self, task: WarmupTask) -> bool:
         """Returns whether the replica still runs here and still uses the eviction order that this task fills."""
@@ -174,7 +189,7 @@ class EvictionWarmup:
         one.
         """
         peer, node = task.sources[0]
-        request = EvictionOrderRequest(peer, task.namespace, not task.copying)
+        request = EvictionOrderRequest(peer, task.namespace, not task.copying, task.replica.replica_id)
         self._env.rpc.call(node, EVICTION_ORDER, request, partial(self._on_page, task, node))
         self._env.network.flush()
 
@@ -207,17 +222,17 @@ class EvictionWarmup:
         if policy is None or not policy.complete:
             respond([])
         else:
-            respond(self._next_page(from_node, policy, from_start=request.from_start))
+            respond(self._next_page(request.reader, policy, from_start=request.from_start))
 
-    def _next_page(self, node: NodeId, policy: EvictionPolicy, *, from_start: bool) -> list[tuple[bytes, int]]:
-        """Returns the next keys, with their scores, of the eviction order that `node` is copying; none at its end."""
-        begun = self._exports.pop((node, policy), None)
+    def _next_page(self, reader: ReplicaId, policy: EvictionPolicy, *, from_start: bool) -> list[tuple[bytes, int]]:
+        """Returns the next keys, with their scores, of the eviction order that `reader` is copying; none at its end."""
+        begun = self._exports.pop((reader, policy), None)
         if begun is None and not from_start:
             return []
         walk = policy.queues.walk() if from_start or begun is None else begun[0]
         page = [(key, policy.score(key)) for key in islice(walk, STEP_KEYS)]
         if page:
-            self._exports[node, policy] = walk, self._env.clock.monotonic_ns()
+            self._exports[reader, policy] = walk, self._env.clock.monotonic_ns()
         return page
 
 

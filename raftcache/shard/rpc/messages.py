@@ -157,6 +157,8 @@ class EvictionOrderRequest(Struct):
     replica: ReplicaId
     namespace: int
     from_start: bool
+    reader: ReplicaId
+    """The sender's replica. After a split, two replicas on one node may copy the same order."""
 
 
 ScoredKey = tuple[bytes, Annotated[int, Meta(ge=0, le=255)]]
