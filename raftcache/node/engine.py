@@ -585,7 +585,7 @@ class Engine:
         every(HOUSEKEEPING_TICKS, self.space_guard.check_disk)
         every(HOUSEKEEPING_TICKS, self._report_log_regressions)
         every(HOUSEKEEPING_TICKS, self.log.housekeep)
-        every(HOUSEKEEPING_TICKS, self.watches.histories.drop_stale)
+        every(HOUSEKEEPING_TICKS, self._forget_removed)
         every(HOUSEKEEPING_TICKS, self.metadata_cache.retry_save)
         every(1, self.log_repair.tick)
         every(1, self.log_refill.tick)
@@ -631,6 +631,13 @@ class Engine:
     def _connect_to_peers(self) -> None:
         """Makes sure that this node has or dials a connection to every other node in the cluster metadata."""
         self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
+
+    def _forget_removed(self) -> None:
+        """Frees what the components still keep about replicas that have left this node, and shards that were removed."""
+        self.registry.forget_unlisted()
+        self.watches.histories.drop_stale()
+        self.clock_sync.forget_removed()
+        self.consistency_check.forget_removed()
 
     def _report_log_regressions(self) -> None:
         """Reports followers that have lost acknowledged entries, through a disk that ignores fsync or a stale copy of a

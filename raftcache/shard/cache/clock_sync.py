@@ -100,6 +100,10 @@ class ClockSync:
             if not poll.done:
                 self._poll_voters(replica, poll)
 
+    def forget_removed(self) -> None:
+        """Drops the polls of clocks for shards that no longer have a replica on this node."""
+        self._polls = {shard: poll for shard, poll in self._polls.items() if self._registry.local(shard) is not None}
+
     def begin(self, replica: Replica) -> None:
         """Makes a leader poll its voters' clocks, to agree on the time by which keys expire, unless this term already
         has a poll. It does nothing until the leader has applied an entry of its own term, because only then a majority

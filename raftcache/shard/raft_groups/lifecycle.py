@@ -144,12 +144,13 @@ class ReplicaLifecycle:
 
     def without_state(self) -> list[tuple[ShardId, str]]:
         """Returns the shards whose replica on this node is verifying its state or has lost it, each with which of the
-        two. Replicas that are leaving their group do not count.
+        two. Replicas that are leaving their group do not count, nor do shards without slots.
         """
         return [
             (replica.shard, "verifying its state" if replica.is_verifying else "waiting for a snapshot")
             for replica in self._registry.replicas.values()
             if (replica.is_verifying or replica.has_lost_state)
+            and self._registry.is_needed(replica.shard)
             and replica.replica_id not in self._replica_gc.unconfirmed
         ]
 
@@ -384,6 +385,7 @@ class ReplicaLifecycle:
             self._wal.remove(replica_id)
             self._wal.sync()
         self.absent.pop(replica_id, None)
+        self._replica_gc.on_destroyed(replica_id)
         self._state_losses.pop(replica_id, None)
         self._rebuild_ticks.pop(replica_id, None)
         replica = self._registry.replicas.get(replica_id)

@@ -98,8 +98,7 @@ class ReplicaRegistry:
         self._listed.difference_update([placed.replica for each in before for placed in each.replicas])
         self._listed.update(listed)
         self._replica_nodes.update(listed)
-        if len(self._replica_nodes) > len(self._listed):
-            self._forget_unlisted()
+        self.forget_unlisted()
         if metadata.nodes is not old.nodes:
             self._leader_hints = {shard: node for shard, node in self._leader_hints.items() if node in metadata.nodes}
 
@@ -143,10 +142,12 @@ class ReplicaRegistry:
         listed = self.metadata.shards.get(shard)
         return listed is None or shard == CATALOG_SHARD or shard in self.owners
 
-    def _forget_unlisted(self) -> None:
+    def forget_unlisted(self) -> None:
         """Forgets the nodes of replicas that the cluster metadata has dropped, unless they are still members of a local
         replica's group.
         """
+        if len(self._replica_nodes) == len(self._listed):
+            return
         members = {peer for replica in self._by_shard.values() for peer in members_of(replica.raft.configuration)}
         for replica_id in self._replica_nodes.keys() - self._listed - members:
             if replica_id < self.metadata.next_replica:

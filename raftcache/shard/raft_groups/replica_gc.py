@@ -67,6 +67,10 @@ class ReplicaGc:
             self._poll_groups()
         return gone
 
+    def on_destroyed(self, replica_id: ReplicaId) -> None:
+        """Forgets a replica that has left its group, now that its files are deleted."""
+        self._left.discard(replica_id)
+
     def _poll_groups(self) -> None:
         """Asks other nodes for the current members of each Raft group from which the cluster metadata has dropped a
         local replica, to learn whether that replica has really left and may be deleted.

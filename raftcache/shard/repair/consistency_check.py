@@ -85,6 +85,18 @@ class ConsistencyCheck:
         self._verifying = False
         """Whether a replica here is verifying its own state. Only one does at a time, because that takes a core."""
 
+    def forget_removed(self) -> None:
+        """Drops the results of earlier checks for shards and replicas that are no longer on this node or in the cluster."""
+        registry = self._registry
+        self.slot_diff.forget_removed()
+        self.undecided = {shard: each for shard, each in self.undecided.items() if registry.local(shard)}
+        self._all_agreed_at = {shard: each for shard, each in self._all_agreed_at.items() if registry.local(shard)}
+        for indexes in (self._matched_majority_at, self._rebuilt_at, self._verified_at):
+            for replica_id in [
+                each for each in indexes if each not in registry.replicas and not registry.node_of(each)
+            ]:
+                del indexes[replica_id]
+
     # --- The leader's part --------------------------------------------------------------------------------------------
 
     def tick(self) -> None:

@@ -33,6 +33,10 @@ class SlotDiff:
         """Saves the per-slot hashes of a state that is being checked, in case the leader requests them later."""
         self._saved_hashes[machine.shard] = machine.applied_index, machine.table.hashes.short_hashes()
 
+    def forget_removed(self) -> None:
+        """Frees the saved per-slot hashes of shards that no longer have a replica on this node."""
+        self._saved_hashes = {shard: each for shard, each in self._saved_hashes.items() if self._registry.local(shard)}
+
     def saved_hashes(self, request: SlotHashesRequest) -> list[int] | None:
         """Returns the hash of each slot's keys as the local replica saved it at the requested consistency check, so
         that the leader can see where replicas differ. Returns None if that check is not the last one. It serves the RPC

@@ -125,6 +125,8 @@ class Checkpointer:
             self._compact(pinning)
         if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
+            self._requested = {key: None for key in self._requested if key in self._replicas}
+            self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._timers.now}
         if self._timers.is_due(FULL_DISK_EVERY_TICKS) and self._env.disk_free() < self._settings.disk_free_bytes_min:
             self._requested |= {key: None for key, each in self._replicas.items() if _applied_since_checkpoint(each)}
         self._begin_next()

@@ -89,6 +89,7 @@ class SnapshotTransfers:
 
     def drop_unused(self) -> None:
         """Deletes the copies of checkpoints that no follower has asked for in the last `KEEP_TICKS`."""
+        self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
         for outgoing in list(self._outgoing.values()):
             if not outgoing.receivers and self._env.timers.now - outgoing.used_tick >= KEEP_TICKS:
                 self._drop(outgoing)

@@ -232,6 +232,7 @@ def test_each_slot_comes_from_the_youngest_shard(tmp_path: Path) -> None:
     replicas = {
         report.shard: disk / "replicas" / str(report.replica) for report in DataDirectoryCheck(str(disk)).replicas
     }
+    assert {0, 2, 3} == DataDirectoryCheck(str(disk)).unreplicated, "nothing depends on the closed shard"
     (disk / METADATA_FILE).write_bytes(older)
     shutil.rmtree(replicas[0])
 
