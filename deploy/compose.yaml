@@ -86,7 +86,6 @@ services:
     command:
       - init
       - --endpoint=n1:7400
-      - --shards=8
       - n1:7401
       - n2:7401
       - n3:7401

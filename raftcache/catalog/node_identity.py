@@ -25,8 +25,6 @@ class NodeIdentity:
     """The newest feature level that the node's release supports."""
     realm: str = ""
     """The node's realm: a configured name that keeps copies of a cluster apart; see `ids.cluster_id_in_realm`."""
-    cores: int = 1
-    """The number of CPU cores of the node's host."""
     siblings: tuple[str, ...] = ()
     """The peer addresses of the other nodes on the same host. Only the node at the host's own peer address reports
     them.

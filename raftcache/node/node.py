@@ -321,7 +321,6 @@ class Node:
             self.cluster,
             NEWEST,
             self.env.realm,
-            cores=self.env.cores,
             siblings=self.siblings,
             free_bytes=usable_bytes(self.env),
             auth_required=self.auth_required,

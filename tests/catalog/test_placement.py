@@ -6,10 +6,8 @@ from dataclasses import replace
 import pytest
 
 from raftcache.catalog.metadata import NodeMetadata, initial_metadata
-from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.admin.bootstrap import pick_shards
 from raftcache.shard.rpc.bootstrap import INIT_NODE
 from tests.framework.nodes.cluster import DATA, InProcessCluster, RecordedRpc, administer
 
@@ -22,15 +20,6 @@ def entries(hosts: int, processes: int) -> list[NodeMetadata]:
         )
         for n in range(hosts * processes)
     ]
-
-
-@pytest.mark.parametrize(
-    ("hosts", "processes", "cores", "shards"),
-    [(1, 1, 1, 8), (3, 1, 2, 8), (3, 1, 4, 16), (3, 1, 64, 32), (3, 8, 8, 64), (3, 64, 64, 512), (20, 64, 64, 4096)],
-)
-def test_shards_follow_nodes_and_cores(hosts: int, processes: int, cores: int, shards: int) -> None:
-    """The number of shards follows from the nodes and cores, and the cores of one host count once."""
-    assert shards == pick_shards([NodeIdentity("", each, None, 3, cores=cores) for each in entries(hosts, processes)])
 
 
 @pytest.mark.parametrize("hosts", [1, 2, 3, 6])
@@ -46,16 +35,15 @@ def test_replicas_share_neither_host_nor_zone(hosts: int) -> None:
 
 
 def test_nodes_of_one_host_serve_every_key() -> None:
-    """Two nodes on one host split the shards between them, by their own labels and cores, and serve every key."""
+    """Two nodes on one host get one shard each by default, and serve every key."""
     nodes = InProcessCluster(2, init=False)
     for node in nodes:
         assert node.server is not None
         node.server.entry = replace(node.server.entry, host="only")
-        node.server.env = replace(node.server.env, cores=16)
     addresses = [node.address for node in nodes]
     cluster = administer(nodes, nodes[1].administration.init(addresses, 0))
     assert cluster == administer(nodes, nodes[2].administration.init(addresses, 0))
-    assert [9, 8] == [len(node.engine.replicas) for node in nodes]
+    assert [2, 1] == [len(node.engine.replicas) for node in nodes]
     nodes.tick(25)
     puts = [nodes.put(nodes[2], b"%d" % number) for number in range(20)]
     nodes.tick(2)

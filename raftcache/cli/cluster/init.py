@@ -39,19 +39,14 @@ SIGN_IN_HINT = (
     "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates"
 )
 """The advice for an `init` whose credentials a node has refused."""
-DEFAULT_SHARDS_NOTE = (
-    "The number of shards suits these nodes and their cores, and stays. More (--shards) would let the cluster spread over more cores.\n"
-    "An idle replica costs its node about 0.2 MB, and 3 ms of CPU at each start; writes over more shards form smaller batches and take more CPU."
-)
-"""The note that is printed when the cluster has chosen the number of shards. Its figures were measured on a node with
-1,000 shards.
-"""
+FEW_SHARDS_NOTE = "It will split its shards until each node leads one; `raftcache cluster set split off` prevents that."
+"""The note that is printed when the new cluster has fewer shards than nodes."""
 
 
 @click.command()
 @click.argument("addresses", metavar="[PEER_ADDRESS]...", nargs=-1)
 @click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
-@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: by nodes and cores]")
+@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: one for each node]")
 @click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
 @click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
 @click.option("--admin", "admin_name", metavar="NAME", help="Add this first admin, and switch access control on.")
@@ -83,8 +78,8 @@ def init(
     raftcache init --peers 127.0.0.1:7401 --shards 1       one node: no fault tolerance
     raftcache init --peers n1:7401,n2:7401,n3:7401 --admin ada --token-file /var/lib/raftcache/admin.token
 
-    The number of shards cannot be changed later. The default is two for each node or one for each core, at least 8; ask for more
-    if the cluster will grow much. A shard's replicas are spread over zones and racks, and never share a host. Three survive one failure,
+    The cluster splits its shards by itself as it gets more nodes, data or load, and never merges them.
+    A shard's replicas are spread over zones and racks, and never share a host. Three survive one failure,
     and five survive two; `raftcache cluster set replicas` changes their number later.
     """
     from raftcache.admin.v1 import admin_pb2
@@ -129,8 +124,8 @@ def init(
         click.echo(f"Access control is on: `raftcache login --user {admin_name}` signs you in.")
     if for_restore:
         click.echo("It refuses clients until `raftcache backup restore` has ended.")
-    if shards is None:
-        click.echo(DEFAULT_SHARDS_NOTE)
+    if shards is not None and cluster is not None and shards < len(cluster.nodes):
+        click.echo(FEW_SHARDS_NOTE)
 
 
 def _with_first_admin(

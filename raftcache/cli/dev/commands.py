@@ -51,7 +51,9 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 
 @click.group(invoke_without_command=True, subcommand_metavar="[COMMAND]")
 @click.option("--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes.  [default: 3, or one per replica]")
-@click.option("--shards", type=click.IntRange(1, DEV_SHARDS_MAX), help="Number of shards.  [default: 8]")
+@click.option(
+    "--shards", type=click.IntRange(1, DEV_SHARDS_MAX), help="Number of shards.  [default: one for each node]"
+)
 @click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
 @click.option(
     "--data-dir",
@@ -96,7 +98,7 @@ def dev(
     not a terminal, one line of JSON says that the cluster is ready.
 
     \b
-    raftcache dev                              three nodes, eight shards, temporary data
+    raftcache dev                              three nodes, three shards, temporary data
     raftcache dev --data-dir ./mycluster       keeps the data; the same command starts from it again
     raftcache dev --detach --random-ports      for scripts and tests
     raftcache dev --replicas 5                 five nodes, of which two may fail
@@ -261,7 +263,7 @@ def _new_cluster(options: DevOptions) -> DevCluster:
             tag=options.tag,
             directory=Path(),
             ephemeral=options.data_dir is None,
-            shards=options.shards or 8,
+            shards=options.shards or count,
             nodes=[dev_cluster.new_node(number, triple) for number, triple in enumerate(ports, 1)],
         )
     cluster.settings = options.settings

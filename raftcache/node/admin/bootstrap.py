@@ -8,7 +8,6 @@ are members. If a node crashes on the way, the same call to any of the nodes con
 """
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -38,12 +37,6 @@ INITS_AT_ONCE_MAX = 48
 """The most nodes that `init` makes members at once. Each takes a connection of its own, and a node opens at most 64 of
 those.
 """
-SHARDS_MIN = 8
-"""The minimum number of shards if `init` chooses the number itself. It is enough to spread over three to five nodes."""
-GROWTH_MAX = 8
-"""The maximum number of CPU cores per node that `init` counts when it chooses the number of shards. More shards would
-slow down the nodes that run now.
-"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -52,16 +45,6 @@ class FirstAdmin:
 
     name: str
     password: bytes = field(repr=False)
-
-
-def pick_shards(members: Sequence[NodeIdentity]) -> int:
-    """Returns the default number of shards for a new cluster of these nodes.
-
-    It is a power of two that gives each node two shards to lead, and one to each CPU core that may get a node later.
-    """
-    cores = sum({member.entry.host_key: member.cores for member in members}.values())
-    wanted = max(SHARDS_MIN, 2 * len(members), min(cores, GROWTH_MAX * len(members)))
-    return min(1 << (wanted - 1).bit_length(), SHARDS_MAX)
 
 
 class ClusterBootstrap:
@@ -84,7 +67,7 @@ class ClusterBootstrap:
     ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
-        `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. `replicas` is the
+        `shards` is the number of shards; 0 means one for each node. `replicas` is the
         replica count; 0 means three. With `for_restore` the cluster refuses clients until a backup is restored into it.
         With `admin`, its initial metadata has that user and access control on, so no node is ever a member without them.
 
@@ -240,7 +223,7 @@ class ClusterBootstrap:
         entries = [member.entry for member in members.values()]
         level = min(member.feature_level for member in members.values())
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
-        shards = shards or pick_shards(list(members.values()))
+        shards = shards or min(len(members), SHARDS_MAX)
         plan = initial_metadata(
             cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level, replicas=replicas
         )

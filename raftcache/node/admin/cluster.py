@@ -98,7 +98,7 @@ class ClusterAdmin:
     ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
-        With `shards` 0 it chooses the number of shards, and with `replicas` 0 the replica count is three. With
+        With `shards` 0 there is one shard for each node, and with `replicas` 0 the replica count is three. With
         `for_restore` the cluster refuses clients until a backup is restored into it. With `admin` it has that user,
         and access control on. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
         """

@@ -263,9 +263,10 @@ def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     said = run("init", "--endpoint", admin.address, "--peers", "b:1,c:1", "--shards", "1").stdout
     assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
+    assert "will split its shards" in said
 
 
-def test_init_explains_its_shards_and_warns_of_one_host(run: Run, admin: FakeAdmin) -> None:
+def test_init_leaves_the_shards_to_the_nodes_and_warns_of_one_host(run: Run, admin: FakeAdmin) -> None:
     """Without --shards the nodes pick the number."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     admin.clusters = [small_cluster()]
@@ -273,7 +274,7 @@ def test_init_explains_its_shards_and_warns_of_one_host(run: Run, admin: FakeAdm
         node.host = "only"
     result = run("init", "--endpoint", admin.address, "--peers", "a:1")
     assert [admin_pb2.InitRequest(peer_addresses=["a:1"])] == admin.changes
-    assert "An idle replica costs" in result.stdout
+    assert "will split its shards" not in result.stdout
     assert "these nodes share 1 host," in result.stderr
 
 
