@@ -26,7 +26,7 @@ _OVERVIEW = (
 _ROWS = {
     "Clients": ("rpc", "lease", "lock", "watch"),
     "Data": ("namespace", "state", "eviction"),
-    "Raft": ("raft", "snapshots"),
+    "Raft": ("raft", "snapshots", "split"),
     "Storage": ("wal", "memtable", "lmdb", "checkpoints", "backup"),
     "Network": ("peer",),
     "Nodes": ("",),

@@ -45,6 +45,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         leases=_count_keys_on_leaders(engine, LEASES),
         locks=_count_keys_on_leaders(engine, LOCKS),
         lock_waits=len(engine.router.lock_waits),
+        cluster_shards=len(engine.registry.owners),
         shards_without_quorum=len(engine.registry.shards_without_quorum()),
         shards_under_replicated=len(engine.registry.under_replicated_shards()),
         jobs_open=len(engine.metadata.open_jobs()),

@@ -83,6 +83,8 @@ class Metrics:
         "registry",
         "snapshots_received",
         "snapshots_sent",
+        "split_pause_seconds",
+        "splits",
         "wal_fsync_commands",
         "wal_fsync_entries",
         "wal_fsync_seconds",
@@ -104,6 +106,8 @@ class Metrics:
         self.read_index_seconds = self._add_histogram(names.READ_INDEX_SECONDS)
         self.lmdb_commit_seconds = self._add_histogram(names.LMDB_COMMIT_SECONDS)
         self.loop_lag = self._add_histogram(names.LOOP_LAG)
+        self.split_pause_seconds = self._add_histogram(names.SPLIT_PAUSE_SECONDS)
+        self.splits = _labeled_counters(names.SPLITS, registry, "ok", "aborted")
         self.checkpoints = _labeled_counters(names.CHECKPOINTS, registry, "ok", "failed")
         self.snapshots_sent = _labeled_counters(names.SNAPSHOTS_SENT, registry, "ok", "failed")
         self.snapshots_received = _labeled_counters(names.SNAPSHOTS_RECEIVED, registry, "ok", "refused")
@@ -226,6 +230,7 @@ _PEER_METRICS: tuple[tuple[Metric, Callable[[PeerSample], float]], ...] = (
 _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_LEADERS, lambda node: sum(sample.role == "leader" for sample in node.shards)),
     (names.NODE_LEADERLESS, lambda node: sum(not sample.has_leader for sample in node.shards)),
+    (names.SHARDS, lambda node: node.cluster_shards),
     (names.SHARDS_WITHOUT_QUORUM, lambda node: node.shards_without_quorum),
     (names.SHARDS_UNDER_REPLICATED, lambda node: node.shards_under_replicated),
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),

@@ -159,6 +159,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "split_blocked": (EventLevel.WARNING, "A shard is too large or too hot, and `reason` says why it is not split."),
     "split_copy_started": (EventLevel.INFO, "A leader has begun to copy its shard into the two new shards of a split."),
     "split_closed": (EventLevel.INFO, "A split has closed a shard, whose writes had waited for `paused_ms` by then."),
+    "split_opened": (
+        EventLevel.INFO,
+        "Both new shards of a split serve. Writes waited for `paused_ms`, which is missing if the leader changed meanwhile.",
+    ),
     "split_aborted": (EventLevel.WARNING, "An attempt to split a shard was given up. The shard is unchanged."),
     "non_member_refused": (EventLevel.WARNING, "A message was for or from a replica that is not a member here."),
     "request_failed": (EventLevel.ERROR, "A bug: a request failed with INTERNAL. Please report it."),
@@ -477,6 +481,15 @@ LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests on this node that wait for
 # Jobs.
 JOBS_OPEN = _gauge("raftcache_jobs_open", "Jobs that are queued or running, as this node knows them.")
 JOBS_STALLED = _gauge("raftcache_jobs_stalled", "Open jobs that have made no progress for 10 minutes.")
+
+# Splits.
+SHARDS = _gauge("raftcache_cluster_shards", "Shards of the whole cluster that serve slots, as this node knows them.")
+SPLITS = _counter(
+    "raftcache_splits_total", "Attempts to split a shard that this node led, by outcome: ok or aborted.", "outcome"
+)
+SPLIT_PAUSE_SECONDS = _duration_histogram(
+    "raftcache_split_pause_duration_seconds", "Time for which a split held back writes until its new shards served."
+)
 
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")

@@ -27,6 +27,8 @@ class TelemetryObserver:
             "snapshot_installed": metrics.snapshots_received["ok"],
             "snapshot_refused": metrics.snapshots_received["refused"],
             "snapshot_unreadable": metrics.snapshots_sent["failed"],
+            "split_opened": metrics.splits["ok"],
+            "split_aborted": metrics.splits["aborted"],
         }
 
     def event(self, name: str, **fields: object) -> None:
@@ -40,6 +42,8 @@ class TelemetryObserver:
             counted.inc()
         elif name == "snapshot_sent":
             self._metrics.snapshots_sent["ok" if fields.get("ok") else "failed"].inc()
+        if name == "split_opened" and isinstance(paused_ms := fields.get("paused_ms"), int):
+            self._metrics.split_pause_seconds.observe(paused_ms / 1_000)
         self._log.event(name, **fields)
         for record in self._recorders:
             record(name, fields)

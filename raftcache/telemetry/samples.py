@@ -88,6 +88,7 @@ class NodeSample:
     locks: int = 0
     lock_waits: int = 0
     blocked_clients: int = 0
+    cluster_shards: int = 0
     shards_without_quorum: int = 0
     shards_under_replicated: int = 0
     jobs_open: int = 0

@@ -190,6 +190,18 @@ def test_checkpoints_and_snapshots_are_counted_by_outcome_from_their_events() ->
         assert 1 == value(f"raftcache_{name}_total", {"outcome": outcome}), (name, outcome)
 
 
+def test_splits_are_counted_and_timed_from_their_events() -> None:
+    """Each attempt counts by its outcome, and a pause is recorded if it is known."""
+    metrics = Metrics(new_registry(process=False))
+    observer = TelemetryObserver(metrics, quiet_log())
+    observer.event("split_opened", shard=1, paused_ms=30)
+    observer.event("split_opened", shard=2)
+    observer.event("split_aborted", shard=3)
+    value = metrics.registry.get_sample_value
+    assert [2, 1] == [value("raftcache_splits_total", {"outcome": outcome}) for outcome in ("ok", "aborted")]
+    assert [1, 0.03] == [value(f"raftcache_split_pause_duration_seconds_{part}") for part in ("count", "sum")]
+
+
 def test_an_fsync_and_an_outage_fall_into_different_buckets() -> None:
     """The buckets reach from a quarter of a millisecond to eight seconds."""
     assert 0.00025 == names.SECONDS_BUCKETS[0]

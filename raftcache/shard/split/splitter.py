@@ -56,6 +56,8 @@ class Opening:
     next_tick: int = 0
     """The tick at which the commands and the notice to all nodes are sent again."""
     opened: set[ShardId] = field(default_factory=set)
+    copy: ShardCopy | None = None
+    """The copy that closed the shard, or None if another leader made it."""
 
 
 class Splitter:
@@ -193,7 +195,7 @@ class Splitter:
         if (copy := self.copies.pop(shard, None)) is not None:
             env.observer.event("split_closed", shard=shard, job=copy.split.id, paused_ms=copy.paused_ms)
             copy.stop()
-        opening = self._openings.setdefault(shard, Opening())
+        opening = self._openings.setdefault(shard, Opening(copy=copy))
         if env.timers.now >= opening.next_tick:
             opening.next_tick = env.timers.now + REPEAT_EVERY_TICKS
             for child, command in open_commands(machine, replica.clock.now_ms(env.clock.monotonic_ns())).items():
@@ -210,9 +212,11 @@ class Splitter:
         """Notes that a child of the closed `shard` is open, unless the command has failed, and records the end of the
         split once both are.
         """
-        if not isinstance(outcome, RaftCacheError):
+        if not isinstance(outcome, RaftCacheError) and child not in opening.opened:
             opening.opened.add(child)
             if len(opening.opened) == 2:
+                pause = {} if opening.copy is None else {"paused_ms": opening.copy.paused_ms}
+                self._env.observer.event("split_opened", shard=shard, **pause)
                 self._record(shard, first_child, with_split_finished)
 
     def _record(

@@ -1,11 +1,13 @@
 """Automatic splits in whole nodes: from the load reports to the jobs, the events and `raftcache status`."""
 
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.settings import DEFAULTS
+from raftcache.server.metric_samples import sample_node
 from raftcache.statemachine.model.slots import slot_of
 from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import CATALOG, InProcessCluster, administer, join
@@ -30,6 +32,8 @@ def test_cluster_splits_by_itself_until_each_node_that_joined_leads_a_shard() ->
     assert [("split", JobState.DONE)] * 3 == [(job.kind, job.state) for job in planned(nodes)]
     assert dict.fromkeys(range(1, 7), 1) == leaders(nodes)
     assert "node n4 leads no shard" == nodes[1].observer.of("job_submitted")[0]["reason"]
+    assert [True] * 3 == ["paused_ms" in event for node in nodes for event in node.observer.of("split_opened")]
+    assert 6 == sample_node(nodes[6].server, Mock(status=list), 0).cluster_shards
     reads = [nodes.get(nodes[6], key) for key in keys]
     nodes.tick(3)
     assert keys == [read.result.entry.value for read in reads]
