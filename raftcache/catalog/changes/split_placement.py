@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection
 
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
-from raftcache.catalog.placement import choose_node
+from raftcache.catalog.placement import choose_node, missing_label
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.ids import CATALOG_SHARD, NodeId
 
@@ -32,10 +32,14 @@ def place_children(
     localities = {node.node: node.locality for node in metadata.nodes.values()}
     if not eligible:
         return None
+    _, lacking = missing_label(localities)
+    labelled = [node for node in eligible if node not in lacking]
+    # A node without a label may be in any zone or rack. It must not come first where the others are in different ones.
+    first_choice = labelled if len({localities[node]._replace(host="") for node in labelled}) > 1 else eligible
     # Both leaders are counted first, so that the second one's node does not also get a follower that another could take.
     placement: list[list[NodeId]] = []
     for _ in range(2):
-        leader = min(eligible, key=lambda node: (leaders[node], replicas[node], node))
+        leader = min(first_choice, key=lambda node: (leaders[node], replicas[node], node))
         leaders[leader] += 1
         replicas[leader] += 1
         placement.append([leader])

@@ -113,7 +113,12 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
     is_paused, resting = _pauses(metadata, now_ms)
     candidates = [each for each in _candidates(cluster, seen, idle) if each[0].shard not in resting]
     divisible = _divisible(metadata, candidates, seen, plan)
-    if not divisible or is_paused or any(isinstance(job.spec, SplitSpec) for job in open_jobs):
+    if (
+        not divisible
+        or is_paused
+        or not settings.jobs_moves_max
+        or any(isinstance(job.spec, SplitSpec) for job in open_jobs)
+    ):
         return plan
     shard, trigger, at = divisible[0]
     obstacle = _node_trouble(metadata, cluster) or _refusal(metadata, shard, at)

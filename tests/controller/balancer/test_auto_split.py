@@ -22,8 +22,9 @@ def leaders(nodes: InProcessCluster) -> Counter[int]:
 def test_cluster_splits_by_itself_until_each_node_that_joined_leads_a_shard() -> None:
     """Three nodes with three shards grow to six with six, by three splits and without a replica move."""
     assert DEFAULTS.split
-    nodes = cluster("balance.after 1s", shards=3, spares=3)
-    configure(nodes, "split on")
+    nodes = cluster("balance.after 1s", "split on", shards=3, spares=0)
+    for node in [nodes.add() for _ in range(3)]:
+        assert "a shard is split" in str(administer(nodes, nodes[1].administration.node_join(node.address)))
     keys = [b"key-%d" % number for number in range(20)]
     for key in keys:
         nodes.put(nodes[1], key, key)

@@ -9,7 +9,7 @@ import pytest
 from raftcache.catalog.changes import split
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job, submit_job
-from raftcache.catalog.jobs import OPERATOR, DrainSpec, Job, JobState, RollingRestartSpec
+from raftcache.catalog.jobs import OPERATOR, DrainSpec, Job, JobState, LabelSpec, RollingRestartSpec
 from raftcache.catalog.metadata import NodeMetadata, initial_metadata, with_node, with_setting
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORE_AWAITED
@@ -242,13 +242,19 @@ def test_balancer_goes_first_if_there_are_enough_shards() -> None:
     assert ["node n4 leads no shard"] == cluster.settle()
 
 
-@pytest.mark.parametrize("hindrance", ["balance", "balance.leaders", "suspect", "small disk", "drained"])
+@pytest.mark.parametrize(
+    "hindrance", ["balance", "balance.leaders", "no moves", "no zone", "suspect", "small disk", "drained"]
+)
 def test_node_that_would_get_no_shard_causes_no_split(hindrance: str) -> None:
     """A new node causes no split if shards are placed by hand, or if it should not get one."""
-    cluster = Cluster()
+    cluster = Cluster(zones=3)
     cluster.join(1)
     if hindrance.startswith("balance"):
         cluster.set(hindrance, "off")
+    elif hindrance == "no moves":
+        cluster.set("jobs.moves-max", "0")
+    elif hindrance == "no zone":
+        cluster.metadata = submit_job(cluster.metadata, LabelSpec((NodeId(4),), {"zone": ""}), OPERATOR, 0)
     elif hindrance == "drained":
         drained = submit_job(cluster.metadata, DrainSpec((NodeId(4),)), OPERATOR, 0)
         cluster.metadata = replace(drained, jobs={})
