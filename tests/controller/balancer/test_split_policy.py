@@ -222,6 +222,7 @@ def test_three_nodes_grow_to_six_with_equal_shares_and_no_moves(seed: int, zones
     assert all(abs(shard.slots - SLOT_COUNT / 6) < 20 for shard in shards)
     assert dict.fromkeys(cluster.metadata.nodes, 1) == Counter(shard.voters[0] for shard in shards)
     assert dict.fromkeys(cluster.metadata.nodes, 3) == Counter(node for shard in shards for node in shard.voters)
+    assert 2 == len({frozenset(shard.voters) for shard in shards}), "each node has only two peers"
     assert [] == [decision for decision in plan(cluster.view()) if decision is not None]
 
 
