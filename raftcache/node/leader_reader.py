@@ -209,7 +209,19 @@ class LeaderReader:
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
         """Returns whether any key in `since` was put after the revision given for it. It also returns True if this
-        node's history of the shard's changes does not reach back far enough to tell.
+        node's history of the shard's changes does not reach back far enough to tell. For revisions from before a split,
+        it searches the history of this node's replica of the closed shard.
         """
-        history = self._engine.watches.histories.of(self._replica.shard)
-        return history is None or history.may_have_put(namespace, since)
+        histories = self._engine.watches.histories
+        history = histories.of(self._replica.shard)
+        while history is not None:
+            ownership = history.machine.ownership
+            first = ownership.first_revision
+            if history.may_have_put(namespace, {key: max(revision, first) for key, revision in since.items()}):
+                return True
+            if min(since.values()) >= first:
+                return False
+            history = histories.of(ownership.parent)
+            if history is not None and history.revision < first:
+                return True  # That replica has not applied the parent's last writes.
+        return True

@@ -243,6 +243,19 @@ class SecuredServers(RedisServers):
         return [(line["user"], line["action"], line["result"]) for line in lines if line["event"] == event]
 
 
+def opened(servers: RedisServers, *nodes: InProcessNode) -> list[Wire]:
+    """Opens the cluster port of each node, and returns a connection to each."""
+    chosen = [servers.by_node[node] for node in nodes]
+    for number, server in enumerate(chosen):
+        server.services.topology.advertise(f"host:{7000 + number}")
+    wires = [
+        Wire(servers, each.connect_cluster(ClientListener(each.env.limiter, each.connect_cluster))) for each in chosen
+    ]
+    for wire in wires:
+        assert b"cluster_state:ok" in wire.call("CLUSTER INFO")
+    return wires
+
+
 COUNT = "return redis.call('incr', KEYS[1])"
 
 

@@ -12,6 +12,7 @@ Rules of this file:
 - The time for which a client waits does not count as latency.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -335,7 +336,9 @@ class BlockedClients:
         self._timed_tick = 0
         """The number of the latest tick for whose timeouts the timers have been set."""
         self._epoch = 0
-        """The epoch of the cluster metadata with which the namespaces and shards of all waiters were last compared."""
+        """The epoch of the cluster metadata with which the namespaces of all waiters were last compared."""
+        self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
+        """The shard of each slot at that time. A split changes it before the epoch."""
         self._ticking = False
 
     def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
@@ -435,7 +438,7 @@ class BlockedClients:
 
     def _tick(self) -> None:
         """Sets the timers of the timeouts that are nearly due, and follows changes of leaders and of the cluster
-        metadata, such as a flush. It repeats while there is anything to watch.
+        metadata, such as a flush or a split. It repeats while there is anything to watch.
         """
         self._ticking = False
         if not (self._waiting or self._timeouts or self._feeds):
@@ -454,9 +457,9 @@ class BlockedClients:
                 each.end(removed)
             return
         self._feeds = {shard: feed for shard, feed in self._feeds.items() if feed.tick(now_ns)}
-        epoch = self.env.relay.require_engine().metadata.epoch
-        if epoch != self._epoch:
-            self._epoch = epoch
+        epoch, owners = self.env.relay.require_engine().metadata.epoch, self.env.gateway.routes.slot_owners()
+        if epoch != self._epoch or owners is not self._owners:
+            self._epoch, self._owners = epoch, owners
             self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))
 
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import shards_of_namespace
 from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.commands.key_listing import run_dbsize
@@ -63,6 +63,10 @@ class DatabaseChange:
         """Whether a changed list has been proposed to the catalog."""
         self._epoch = 0
         """The epoch of the list of namespaces that the shards must reach."""
+        self._numbers: set[int] = set()
+        """The numbers that the databases had before the change, and have after it. A split may put the old and the new
+        number of a pinned database on different shards.
+        """
         self._unconfirmed: set[ShardId] = set()
         self._obstacle = ""
         """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
@@ -78,16 +82,24 @@ class DatabaseChange:
             self._on_updated(error)
 
     def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns the changed list of namespaces, and notes the shards that must adopt it. It changes nothing once the
+        """Returns the changed list of namespaces, and notes the numbers whose shards must adopt it. It changes nothing once the
         client has its reply.
         """
         if self._replied:
             return listed
         changed = self._change(listed)
         self._begun, self._epoch = self._begun or changed is not listed, changed.epoch
-        numbers = [changed.by_name[name].number for name in self._names if name in changed.by_name]
-        self._unconfirmed = {shard for number in numbers for shard in shards_of_namespace(self._env.gateway, number)}
+        for each in (listed, changed):
+            self._numbers.update([each.by_name[name].number for name in self._names if name in each.by_name])
+        self._find_shards()
         return changed
+
+    def _find_shards(self) -> None:
+        """Marks all shards that may hold keys of the changed databases as unconfirmed. Raises: `Unavailable` if this
+        node knows no shards.
+        """
+        gateway = self._env.gateway
+        self._unconfirmed = {shard for number in self._numbers for shard in shards_of_namespace(gateway, number)}
 
     def _on_updated(self, error: RaftCacheError | None) -> None:
         """Handles the result of an attempt to change the list of namespaces in the catalog. After a success, it starts
@@ -106,6 +118,10 @@ class DatabaseChange:
         """Sends a read to each shard that may not have the changed list of namespaces yet, to learn whether it has. It
         replies OK to the client if no such shard is left.
         """
+        if not all(self._env.gateway.routes.owns_slots(shard) for shard in self._unconfirmed):
+            # A split has closed one, perhaps before it had the list. Its children must have it instead.
+            with suppress(Unavailable):
+                self._find_shards()
         if not self._unconfirmed:
             self._reply("OK")
         elif not self._replied:

@@ -7,7 +7,7 @@ but the pages have no common snapshot.
 A user who may read only some keys of the database sees only those. A cursor holds the hash of a key, so the replies to
 such a user, cursors included, depend on none of the other keys.
 
-Caveat: as in the gRPC scan, the shards are those of this node's routing table, which may be stale.
+A cursor names no shard, so it stays valid when a shard is split.
 """
 
 from collections.abc import Callable, Generator

@@ -5,7 +5,7 @@ the Redis reply.
 
 Rules of this file:
 - A round that fails is retried until its own deadline, so a long command lasts as long as it makes progress.
-- If the namespace turns out to have been flushed, the command starts again.
+- If the namespace turns out to have been flushed, or a shard to have been split, the command starts again.
 """
 
 from collections.abc import Callable, Generator
@@ -21,7 +21,7 @@ from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
 from raftcache.statemachine.operations import Operation
 
 ShardOperations = list[tuple[ShardId, Operation]]
@@ -42,15 +42,21 @@ def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredR
 def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
     """Returns the shards that a command on a whole database, such as KEYS, covers. `namespace` is the number of the
     database's namespace. For a standalone client that is all its shards. In cluster mode it is those of which this node
-    is the master, because cluster clients ask every master and add up.
+    is the master, because cluster clients ask every master and add up. If the client's database is pinned, they know
+    only one master, so any node covers it, also one that has ceased to be the master.
 
     Raises: `Unavailable` if this node does not know its shards yet.
     """
     shards, topology = shards_of_namespace(client.env.gateway, namespace), client.services.topology
-    if client.mode != "cluster":
+    if client.mode != "cluster" or (
+        is_pinned(namespace) and namespace == client.services.databases.number_of(client.namespace)
+    ):
         return shards
     if not topology.members:
         raise Unavailable("this node does not know its slots yet")
+    if topology.is_outdated():
+        topology.refresh(lambda: None)
+        raise Unavailable("this node does not know its slots since a shard was split")
     return [shard for shard in shards if shard in topology.own_shards]
 
 
@@ -135,12 +141,14 @@ class RedisFanout:
 
     def _on_error(self, error: RaftCacheError) -> None:
         """Handles a failed round of reads: retries it after a short delay if `error` is transient and the deadline has
-        not passed, and otherwise fails the command. If the database was flushed meanwhile, the command starts from the
-        beginning.
+        not passed, and otherwise fails the command. If the database was flushed meanwhile, or one of the round's shards
+        was split, the command starts from the beginning.
         """
         if isinstance(error, NamespaceNotFound):
             self._abandon()
             error = self._client.services.refresh_database(self._client)
+        elif not all(self._gateway.routes.owns_slots(shard) for shard, _ in self._operations):
+            self._abandon()
         if not is_transient(error):
             self._finish(error)
         elif self._gateway.clock.monotonic_ns() >= self._deadline_ns:

@@ -10,7 +10,7 @@ Rules of this file:
 - If database 0 is pinned, only its shard is listed, as the owner of all slots.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -87,6 +87,8 @@ class RedisTopology:
         """
         self._built_from: tuple[dict[NodeId, bytes], RoutingTable | None] = {}, None
         """The responses and the routing table from which the topology was last built."""
+        self._slot_owners: Sequence[ShardId] = ()
+        """The shard of each slot at the end of the last poll."""
         self._waiting: list[Callable[[], None]] = []
         self._poll = Broadcast(
             env.gateway, env.relay, b"redis.topology", sync_handler(self._describe_self), POLL_INTERVAL_MS
@@ -105,6 +107,10 @@ class RedisTopology:
         """
         since_ns = self._minority_since_ns
         return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
+
+    def is_outdated(self) -> bool:
+        """Returns whether no poll has ended since this node learnt of the shards that now own the slots."""
+        return self._slot_owners is not self._env.gateway.routes.slot_owners()
 
     def is_partial(self) -> bool:
         """Returns whether the last poll missed the majority of the nodes. Such a topology must not be given to clients,
@@ -145,7 +151,7 @@ class RedisTopology:
         """Ends a poll of all nodes: rebuilds the Redis Cluster topology if anything has changed since the last poll,
         and calls the callbacks that waited for it.
         """
-        table = self._env.gateway.routes.table()
+        table, self._slot_owners = self._env.gateway.routes.table(), self._env.gateway.routes.slot_owners()
         if responses != self._built_from[0] or table is not self._built_from[1]:
             self._rebuild(responses, table)
             self._built_from = responses, table

@@ -2,25 +2,10 @@
 
 import pytest
 
-from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import pinned_slot
-from tests.framework.gateway.redis_servers import RedisServers, Wire
-from tests.framework.nodes.cluster import InProcessNode
-
-
-def opened(servers: RedisServers, *nodes: InProcessNode) -> list[Wire]:
-    """Opens the cluster port of each node, and returns a connection to each."""
-    chosen = [servers.by_node[node] for node in nodes]
-    for number, server in enumerate(chosen):
-        server.services.topology.advertise(f"host:{7000 + number}")
-    wires = [
-        Wire(servers, each.connect_cluster(ClientListener(each.env.limiter, each.connect_cluster))) for each in chosen
-    ]
-    for wire in wires:
-        assert b"cluster_state:ok" in wire.call("CLUSTER INFO")
-    return wires
+from tests.framework.gateway.redis_servers import RedisServers, Wire, opened
 
 
 def ports(wire: Wire) -> list[list[int]]:
@@ -102,7 +87,7 @@ def test_a_node_stands_in_for_a_leader_without_the_port() -> None:
 
 
 def test_each_key_is_counted_by_one_node() -> None:
-    """Cluster clients add up the DBSIZE of all nodes."""
-    servers = RedisServers()
+    """Cluster clients add up the DBSIZE of all masters."""
+    servers = RedisServers(kind="sharded")
     servers.connect().call("SET a 1")
     assert [0, 0, 1] == sorted(wire.call("DBSIZE") for wire in opened(servers, *servers.nodes))
