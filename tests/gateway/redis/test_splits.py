@@ -111,7 +111,6 @@ def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> No
             finally:
                 stop.set()
             rounds = [each.result() for each in running]
-            print("rounds:", rounds)
             assert min(rounds) > 1
             assert 4 == len([each for each in cluster.info().shards if each.ranges])
             assert 1000 + 2 * 5 * len(TAGS) == standalone.dbsize() == len(set(standalone.scan_iter(count=500)))
@@ -120,5 +119,4 @@ def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> No
                 # This leaves out unknown commands, such as the CLIENT MAINT_NOTIFICATIONS of redis-py's handshake.
                 failed = {name: each["failed_calls"] for name, each in client.info("commandstats").items()}
                 errors = client.info("errorstats")
-                print(errors, failed)
                 assert errors.get("errorstat_MOVED", {"count": 0})["count"] == sum(failed.values()), (errors, failed)
