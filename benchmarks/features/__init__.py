@@ -1,6 +1,7 @@
 """Programs that each measure one feature.
 
 - `access_control`: what signed-in clients cost, and how fast many of them sign in.
+- `capacity`: the costs from which a cluster is sized.
 - `cores`: the gain from several node processes on each host.
 - `eviction`: the throughput of a full cache.
 - `hit_ratios`: the hit ratios of the eviction policies.
