@@ -84,7 +84,7 @@ def port_of(node: Node, listener: str) -> int:
 @pytest.mark.long
 @BOTH_KINDS
 def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> None:
-    """No command gets an error but MOVED from a node, so the clients' own retries hide none."""
+    """The only errors that the nodes send are redirections, so the clients' own retries hide none."""
     with closing(Cluster(tmp_path, shards=1, settings={"redis.database_kind": kind})) as cluster:
         for node in cluster.nodes:
             node.settings |= {f"listen.{each}": f"127.0.0.1:{free_port()}" for each in ("redis", "redis_cluster")}
@@ -119,4 +119,8 @@ def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> No
                 # This leaves out unknown commands, such as the CLIENT MAINT_NOTIFICATIONS of redis-py's handshake.
                 failed = {name: each["failed_calls"] for name, each in client.info("commandstats").items()}
                 errors = client.info("errorstats")
-                assert errors.get("errorstat_MOVED", {"count": 0})["count"] == sum(failed.values()), (errors, failed)
+                moved, aborted = [
+                    errors.get(f"errorstat_{code}", {}).get("count", 0) for code in ("MOVED", "EXECABORT")
+                ]
+                assert moved + aborted == sum(failed.values()), (errors, failed)
+                assert aborted <= moved  # As in Redis Cluster, a MOVED inside MULTI makes its EXEC fail.
