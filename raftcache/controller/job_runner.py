@@ -171,6 +171,11 @@ class JobRunner:
             space=receivers.space,
             blocked=receivers.blocked,
             blocked_for_long=self._blocked_for_long(metadata, receivers.blocked, now_ns),
+            dead={
+                node
+                for node, since_ns in self._away_since_ns.items()
+                if now_ns - since_ns >= metadata.settings.heal_after_ms * MS
+            },
             retention_over=self._retention_over(metadata, now_ns),
             failing_voters=receivers.failing_voters,
         )

@@ -116,6 +116,8 @@ class NodeConditions:
     given up.
     """
 
+    dead: set[NodeId] = field(default_factory=set)
+    """The nodes that have been unreachable for `heal.after`, so that their replicas are to be rebuilt."""
     retention_over: set[ShardId] = field(default_factory=set)
     """The shards that a split has closed, and that have been kept for long enough."""
     failing_voters: dict[ShardId, set[NodeId]] = field(default_factory=dict)
@@ -476,7 +478,7 @@ class JobStepper:
             placed.node
             for shard in self.metadata.shards_of_job(job)
             for placed in shard.replicas
-            if placed.node in self._conditions.gone
+            if placed.node in self._conditions.gone or placed.node in self._conditions.dead
         ]
         if not gone or job.state is JobState.CANCELLING:
             return job

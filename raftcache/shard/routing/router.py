@@ -221,7 +221,7 @@ class Router:
 
     def _by_shard(self, requests: Iterable[Request]) -> dict[ShardId, list[Request]]:
         """Groups requests by their shard: the one that they name, else that of their session if the cluster metadata
-        lists it, else the owner of their slot. Slots without an owner give shard -1.
+        lists it or soon may, else the owner of their slot. Slots without an owner give shard -1.
         """
         owner, listed = self._registry.owner, self._registry.metadata.shards
         found: dict[ShardId, list[Request]] = {}
@@ -230,7 +230,7 @@ class Router:
                 shard = request.shard
             else:
                 shard = CATALOG_SHARD if request.stamp is None else shard_of_session(request.stamp.session)
-                if shard == CATALOG_SHARD or shard not in listed:
+                if shard == CATALOG_SHARD or (shard not in listed and not self._may_learn_of(shard, request)):
                     shard = owner(request.slot)
             waiting = found.get(shard)
             if waiting is None:
@@ -238,6 +238,15 @@ class Router:
             else:
                 waiting.append(request)
         return found
+
+    def _may_learn_of(self, shard: ShardId, request: Request) -> bool:
+        """Returns whether a write should wait for newer cluster metadata, because its session is of a shard that a split
+        may just have made. Any other shard would say that the session has expired, and so leave its outcome unknown.
+
+        It waits for half of `limits.leader_timeout_ms` at most, because the session may be of another cluster.
+        """
+        give_up_ns = request.retry_until_ns - self._settings.leader_timeout_ns // 2
+        return shard >= self._registry.metadata.next_shard and self._clock.monotonic_ns() < give_up_ns
 
     def _route_to_leader(self, shard: ShardId, waiting: list[Request], now_ns: int) -> None:
         """Queues the requests at this node's replica if it leads the shard, and forwards them if another leader is

@@ -171,6 +171,38 @@ def test_closed_parent_answers_retries_and_proves_the_others_had_no_effect() -> 
     assert b"1" == nodes.value(b"n")
 
 
+def test_write_in_a_session_of_an_unknown_shard_waits_for_the_metadata() -> None:
+    """A node that has missed a split keeps a write in a child's session until it has learned of that child. A session
+    of a shard that never appears counts as expired.
+    """
+    nodes = loaded()
+    join(nodes, nodes.add(), nodes[1])
+    set_setting(nodes, "balance", "off")
+    nodes.value(HIGH_KEY, nodes[4])  # Now it knows the parent's leader, and would forward the write there at once.
+    nodes.isolate(nodes[4])
+    nodes.begin_split()
+    nodes.until(lambda: UPPER in nodes[1].engine.metadata.owners(), "the split")
+    opened = nodes.ask(nodes[1], OpenSession(), shard=UPPER).result
+    assert isinstance(opened, SessionResult)
+    assert UPPER not in nodes[4].engine.metadata.shards
+    nodes.heal()
+    known = nodes.ask(nodes[4], Put(HIGH_KEY, b"new"), stamp=SessionStamp(opened.session, 1, 1))
+    foreign = nodes.ask(nodes[4], Put(HIGH_KEY, b"no"), stamp=SessionStamp(opened.session + 50, 1, 1))
+    nodes.until(lambda: known.request.replied and foreign.request.replied, "both replies")
+    assert isinstance(foreign.result, SessionExpired)
+    assert b"new" == nodes.value(HIGH_KEY), known.result
+
+
+def test_dead_node_ends_the_attempt_as_soon_as_it_is_to_be_healed() -> None:
+    """A split does not keep its shard from being healed if `heal.after` is shorter than a minute."""
+    nodes = loaded()
+    set_setting(nodes, "heal.after", "1s")
+    job = nodes.begin_split()
+    hold(nodes, is_last_copy)
+    nodes[3].crash()
+    nodes.until(lambda: "is down" in nodes.job(job).note, "the attempt to end", 20)
+
+
 def test_new_leader_begins_again_with_new_children() -> None:
     """If the parent loses its leader during the copy, its children are deleted, and the job succeeds with others."""
     nodes = loaded()
