@@ -6,6 +6,7 @@
 - `job_cluster`: such a cluster with a spare node, for the tests of jobs.
 - `slow_disk_cluster`: such a cluster for the tests of slow and full disks.
 - `split_cluster`: such a cluster for the tests of splits.
+- `split_model`: a model of the split protocol, which uses no nodes.
 - `watch_cluster`: such a cluster for the tests of watches.
 - `watch_stream`: the client end of a `Watch` stream to one of its nodes.
 - `replica_state`: reads a replica's state, and takes its checkpoints.
