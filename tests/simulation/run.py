@@ -7,6 +7,7 @@ import hashlib
 import traceback
 from dataclasses import dataclass, field
 
+from raftcache.controller.job_runner import GIVE_UP_AFTER_NS
 from raftcache.shard.settings import MS
 from tests.simulation.checkers.convergence import miscounted, not_converged, run_until
 from tests.simulation.checkers.history import violations
@@ -150,9 +151,11 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
         _hope(world, actors)
         return
     verdict.live_ms = heal_a_majority(world)
+    # A split that waits for a lost node is given up after a minute, and only then can its shard be healed.
+    heal_ms = HEAL_MS + (GIVE_UP_AFTER_NS // MS if world.plan.split_every_ms else 0)
     if (
         world.plan.planner
-        and run_until(world, lambda: not unhealed(world), bound_ms=HEAL_MS) < 0
+        and run_until(world, lambda: not unhealed(world), bound_ms=heal_ms) < 0
         and not world.problems
     ):
         world.fail("healing", "; ".join(unhealed(world)))

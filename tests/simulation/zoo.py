@@ -1252,14 +1252,14 @@ def revision_of_newest_record(patch: Patches) -> None:
     _alter_command(patch, OpenShard, alter)
 
 
-@_bug("a cancel drops the children without an `AbortSplit`", "the parent's log decides a split", "splits")
+@_bug("a cancel drops the children before `AbortSplit` is applied", "the parent's log decides a split", "splits")
 def cancel_without_abort(patch: Patches) -> None:
     def cancelled(metadata: ClusterMetadata, parent: ShardMetadata) -> ClusterMetadata:
         assert isinstance(parent.change, Split), "only splits are cancelled here"
         shards = {number: shard for number, shard in metadata.shards.items() if number not in parent.change.children}
-        return replace(metadata, shards=shards).with_shard(replace(parent, change=None))
+        return original(replace(metadata, shards=shards), parent)  # type: ignore[no-any-return]
 
-    patch.set(job_submit, "with_split_cancelled", cancelled)
+    original = patch.set(job_submit, "with_split_cancelled", cancelled)
 
 
 @_bug("a split is recorded as done before its children are open", "nobody is left to open them", "splits")

@@ -12,5 +12,6 @@
 - `test_quiescence`: groups that quiesce.
 - `test_quotas`: namespaces with quotas.
 - `test_redis_collections`: Redis queues and hashes.
+- `test_splits`: shards that are split.
 - `test_watches`: watchers.
 """

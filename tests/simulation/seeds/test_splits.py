@@ -1,0 +1,86 @@
+"""Splits under the faults of the simulator, and the broken builds that their invariants must catch."""
+
+import pytest
+
+from tests.simulation.checkers.history import Event, History, violations
+from tests.simulation.faults.plan import FIRST_SPLIT_SEED, draw_plan
+from tests.simulation.run import run
+from tests.simulation.workloads.features import splitting_with
+from tests.simulation.zoo import BUGS, broken
+from tests.simulation.zoo_run import SPECIAL_PLANS
+
+CAUGHT_BY = {
+    "close_anywhere": (1, "split: copy differs"),
+    "lost_change_not_compared": (0, "split: copy differs"),
+    "import_not_numbered": (8, "split: copy differs"),
+    "cancel_without_abort": (7, "split: shard dropped"),
+    "split_recorded_early": (0, "split: early switch"),
+    "child_time_by_wall_clock": (0, "expired early"),
+    "import_keeps_revision": (0, "checkpoint"),
+    "open_before_close": (0, "split: two owners"),
+    "opened_again": (0, "checkpoint"),
+    "revision_of_newest_record": (0, "split: going back"),
+    "whole_share_inherited": (0, "quota exceeded"),
+    "session_write_routed_by_slot": (0, "split: unknown outcome"),
+    "closed_shard_refuses_retries": (0, "exactly once"),
+    "retry_refused_by_map": (0, "exactly once"),
+    "gone_is_wrong_shard": (0, "exactly once"),
+    "closed_shard_scanned": (0, "split: scan"),
+    "filling_shard_scanned": (0, "split: scan"),
+    "parent_history_skipped": (1, "a watcher missed nothing"),
+    "parent_history_not_cut": (1, "a watcher missed nothing"),
+}
+"""For each broken split, the first seed that is known to catch it, and the invariant that it violates."""
+CAUGHT_IN_CI = ("lost_change_not_compared", "open_before_close", "session_write_routed_by_slot", "closed_shard_scanned")
+SEEDS_MAX = 30
+"""How many seeds are tried from the known one on, because any change of the product changes the schedules."""
+
+
+@pytest.mark.parametrize(
+    ("seed", "features"),
+    [
+        pytest.param(0, ("watch", "ttl"), marks=pytest.mark.slow),
+        pytest.param(3, ("quota", "evict"), marks=pytest.mark.slow),
+        pytest.param(4, ("lease", "lock"), marks=pytest.mark.long),
+        pytest.param(1, ("queue",), marks=pytest.mark.long),
+        pytest.param(7, ("hash",), marks=pytest.mark.long),
+    ],
+)
+def test_splits_keep_the_invariants_of_each_feature(seed: int, features: tuple[str, ...]) -> None:
+    """Shards are split under faults that are aimed at the steps of a split, and no invariant is violated."""
+    verdict = run(seed, splitting_with(seed, *features))
+    assert [] == verdict.problems
+    assert "split step: closed" in verdict.tally
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.slow if name in CAUGHT_IN_CI else pytest.mark.long) for name in CAUGHT_BY],
+)
+def test_a_broken_split_is_caught(name: str) -> None:
+    """Each deliberate bug in splits violates its invariant within a few seeds."""
+    (first, kind), draw = CAUGHT_BY[name], SPECIAL_PLANS[BUGS[name].habitat]
+    with broken(name):
+        seeds = range(first, first + SEEDS_MAX)
+        assert any(kind == problem.kind for seed in seeds for problem in run(seed, draw(seed)).problems)
+
+
+@pytest.mark.long
+def test_a_split_that_waits_for_a_lost_node_lets_its_shard_heal() -> None:
+    """A split is aborted a minute after one of its nodes was lost, and the shard then replaces its voter there."""
+    verdict = run(1798450047, draw_plan(1798450047, splits=True))
+    assert [] == verdict.problems
+
+
+def test_only_fresh_seeds_split_shards() -> None:
+    """A good share of the fresh seeds splits shards, and no seed that other tests name does."""
+    assert 10 <= sum(draw_plan(FIRST_SPLIT_SEED + each).split_every_ms > 0 for each in range(40)) <= 30
+    assert not any(draw_plan(FIRST_SPLIT_SEED - each).split_every_ms for each in range(1, 40))
+
+
+def test_a_write_that_a_split_has_lost_is_named() -> None:
+    """The history checker holds a child's reads against its parent's writes."""
+    put = Event(1, "put", b"k", b"a", 0, 1, "ok", shard=1, revision=1)
+    miss = Event(2, "get", b"k", None, 2, 3, "ok", shard=2, revision=1)
+    assert any("stale or lost" in each for each in violations(History([put, miss], parents={2: 1})))
