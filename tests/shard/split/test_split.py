@@ -12,7 +12,8 @@ from raftcache.errors import SessionExpired, WrongShard
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
-from raftcache.shard.rpc.messages import FORWARD
+from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA
+from raftcache.shard.settings import EngineSettings
 from raftcache.shard.split.copy import LAST_STEP_BATCHES
 from raftcache.statemachine.operations import (
     GetResult,
@@ -175,19 +176,26 @@ def test_write_in_a_session_of_an_unknown_shard_waits_for_the_metadata() -> None
     """A node that has missed a split keeps a write in a child's session until it has learned of that child. A session
     of a shard that never appears counts as expired.
     """
-    nodes = loaded()
+    nodes = SplitCluster(leader_timeout_ns=EngineSettings().leader_timeout_ns)
     join(nodes, nodes.add(), nodes[1])
     set_setting(nodes, "balance", "off")
+    set_setting(nodes, "split.retention", "1s")
     nodes.value(HIGH_KEY, nodes[4])  # Now it knows the parent's leader, and would forward the write there at once.
     nodes.isolate(nodes[4])
     nodes.begin_split()
-    nodes.until(lambda: UPPER in nodes[1].engine.metadata.owners(), "the split")
+    nodes.until(lambda: SHARD not in nodes[2].engine.metadata.shards, "the parent to be split and removed")
     opened = nodes.ask(nodes[1], OpenSession(), shard=UPPER).result
     assert isinstance(opened, SessionResult)
     assert UPPER not in nodes[4].engine.metadata.shards
+    nodes.hold_calls = lambda call: call.kind in (PULL_METADATA.number, PUSH_METADATA.number)
     nodes.heal()
     known = nodes.ask(nodes[4], Put(HIGH_KEY, b"new"), stamp=SessionStamp(opened.session, 1, 1))
     foreign = nodes.ask(nodes[4], Put(HIGH_KEY, b"no"), stamp=SessionStamp(opened.session + 50, 1, 1))
+    nodes.tick(2)
+    assert UPPER not in nodes[4].engine.metadata.shards
+    nodes.hold_calls = lambda call: False
+    for call in nodes.held:
+        nodes.let_go(call)
     nodes.until(lambda: known.request.replied and foreign.request.replied, "both replies")
     assert isinstance(foreign.result, SessionExpired)
     assert b"new" == nodes.value(HIGH_KEY), known.result
