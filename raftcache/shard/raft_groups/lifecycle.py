@@ -356,6 +356,8 @@ class ReplicaLifecycle:
                     self._set_absent(replica_id, AbsentReplica(shard.shard, reason))
                 else:
                     self._create(replica_id, shard)
+        except SyncFailed as error:
+            self._env.fatal(error.message)
         except (StorageFull, StateLost) as full:
             self._match_failed = True
             if not reported:
@@ -366,6 +368,7 @@ class ReplicaLifecycle:
         snapshot. A replica of a shard that a split creates gets the initial state.
 
         Raises: `StorageFull`, or `StateLost` if the initial state cannot be written. The replica then does not exist.
+        After `SyncFailed` the process must exit.
         """
         if isinstance(shard.change, NewShard):
             create_first_replica(self._registry.metadata, shard, replica_id, self._wal, self._env)

@@ -1,9 +1,11 @@
 """Splits under the faults of the simulator, and the broken builds that their invariants must catch."""
 
+from dataclasses import replace
+
 import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
-from tests.simulation.faults.plan import FIRST_SPLIT_SEED, draw_plan
+from tests.simulation.faults.plan import FIRST_SPLIT_SEED, Fault, draw_plan
 from tests.simulation.run import run
 from tests.simulation.workloads.features import splitting_with
 from tests.simulation.zoo import BUGS, broken
@@ -71,6 +73,15 @@ def test_a_split_that_waits_for_a_lost_node_lets_its_shard_heal() -> None:
     """A split is aborted a minute after one of its nodes was lost, and the shard then replaces its voter there."""
     verdict = run(1798450047, draw_plan(1798450047, splits=True))
     assert [] == verdict.problems
+
+
+@pytest.mark.slow
+def test_failed_sync_of_a_new_child_ends_the_process() -> None:
+    """A sync that fails while a node creates a child's state ends the process, and raises nothing into the engine."""
+    fault = Fault(0, "failed manifest sync", step="listed")
+    verdict = run(0, replace(splitting_with(0), faults=(fault,), safety_ms=2_500))
+    assert [] == verdict.problems
+    assert "fault: failed manifest sync" in verdict.tally
 
 
 def test_only_fresh_seeds_split_shards() -> None:
