@@ -249,6 +249,15 @@ def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
     assert [admin_pb2.InitRequest(peer_addresses=peers, shards=4)] * 2 == admin.changes
 
 
+def test_init_passes_the_replica_count_and_refuses_an_even_one(run: Run, admin: FakeAdmin) -> None:
+    """An even count is refused with the reason before any node is asked."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    refused = run("init", "--endpoint", admin.address, "a:1", "--replicas", "4")
+    assert (ExitCode.USAGE, True) == (refused.exit_code, "no more failures than 3" in refused.stderr)
+    run("init", "--endpoint", admin.address, "a:1", "--replicas", "5")
+    assert [admin_pb2.InitRequest(peer_addresses=["a:1"], replicas=5)] == admin.changes
+
+
 def test_init_for_a_restore_says_whether_the_cluster_is_closed(run: Run, admin: FakeAdmin) -> None:
     """A cluster that exists already stays as it is."""
     command = ("init", "--for-restore", "--endpoint", admin.address, "127.0.0.1:7401")

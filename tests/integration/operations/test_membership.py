@@ -124,3 +124,40 @@ def test_a_change_that_would_cost_the_quorum_is_refused_with_the_numbers(tmp_pat
 
         wait_until(refused, "the removal to be refused")
         assert set(ids) == voters(cluster, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_replica_count_goes_to_five_and_back_under_load(tmp_path: Path) -> None:
+    """With five replicas the cluster serves without two of its nodes, goes back to three on the others, and loses no write."""
+    with running(tmp_path, nodes=3, shards=SHARDS) as cluster:
+
+        def set_replicas(count: int) -> None:
+            request = admin_pb2.ChangeSettingRequest(name="replicas", value=str(count))
+            cluster.admin(cluster.nodes[0]).ChangeSetting(request, timeout=60)
+
+        def has_voters(count: int) -> bool:
+            info = cluster.info()
+            return not info.jobs and all(len(shard.replicas) == count and shard.leader for shard in info.shards)
+
+        with Writers(cluster, threads=2) as writers:
+            set_replicas(5)
+            assert ["too_few_hosts"] == [each.code for each in cluster.info().findings if each.severity == "notice"]
+            for _ in range(2):
+                node = cluster.add_node()
+                node.start()
+                join(cluster, node)
+            wait_until(lambda: has_voters(5), "five voters in every shard", CHANGE_SECONDS)
+            wait_until(lambda: cluster.info().failure_tolerance == 2, "a failure tolerance of two")
+
+            survivors = {cluster.node_id(node) for node in (cluster.nodes[0], *cluster.nodes[3:])}
+            for victim in cluster.nodes[1:3]:
+                victim.kill()
+                victim.starts = 0  # The writers no longer choose it.
+            wait_until(lambda: has_voters(5), "a leader in every shard", CHANGE_SECONDS)
+            set_replicas(3)
+            wait_until(lambda: has_voters(3), "three voters in every shard", CHANGE_SECONDS)
+            assert [survivors] * (SHARDS + 1) == [voters(cluster, shard) for shard in range(SHARDS + 1)]
+        acknowledged = writers.stop()
+        assert len(acknowledged) > 100, writers.errors
+        assert [] == lost(cluster, acknowledged), writers.errors

@@ -67,6 +67,17 @@ def works(nodes: InProcessCluster) -> None:
     nodes.until(lambda: nodes.caught_up() and nodes.caught_up(CATALOG), "all to be level")
 
 
+def test_init_gives_every_shard_the_replica_count() -> None:
+    """Five nodes with five replicas survive two failures, and a repeated `init` must name the same count."""
+    nodes = blank(5)
+    addresses = [node.address for node in nodes]
+    administer(nodes, nodes[1].administration.init(addresses, 1, replicas=5))
+    works(nodes)
+    assert 2 == administer(nodes, nodes[1].administration.cluster()).failure_tolerance
+    with pytest.raises(PreconditionFailed, match="with --replicas 5"):
+        init(nodes, nodes[1])
+
+
 def test_three_nodes_become_one_cluster() -> None:
     """One `init` call on one of three nodes gives all of them the same cluster id."""
     nodes = blank()
