@@ -24,7 +24,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftcache.catalog.changes import job_steps, job_submit, membership
+from raftcache.catalog.changes import job_steps, job_submit, membership, replica_count
 from raftcache.catalog.changes.split import with_split_finished
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata
 from raftcache.catalog.placement import Locality
@@ -158,7 +158,8 @@ class Bug:
     apply: Callable[[Patches], None]
     habitat: str | None = None
     """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
-    with the balancer, "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
+    with the balancer, "replicas" in those that also change the replica count,
+    "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
     checkpoints, "queue", "pop" and "hash" in worlds with that Redis workload, "splits" in worlds with many splits
     (a feature workload's name may follow), a damage budget's name in worlds with that
     budget, and None in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
@@ -1171,6 +1172,19 @@ def catalog_not_healed(patch: Patches) -> None:
 @_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "planner")
 def balance_without_margin(patch: Patches) -> None:
     patch.set(score, "MARGIN", 0.5)
+
+
+@_bug("new voters get their votes one at a time", "four voters in three zones do not survive a zone", "replicas")
+def voters_added_one_by_one(patch: Patches) -> None:
+    def growth_step(incoming: Any, raft: Raft, lag_entries_max: int) -> Any:
+        return original(incoming[:1], raft, lag_entries_max)
+
+    original = patch.set(replica_count, "_growth_step", growth_step)
+
+
+@_bug("a shard that shrinks keeps its voters regardless of their zones", "replicas are spread over zones", "replicas")
+def shrinking_ignores_zones(patch: Patches) -> None:
+    patch.set(replica_count, "total_overlap", lambda localities: ())
 
 
 # --- Splits -----------------------------------------------------------------------------------------------------------

@@ -14,7 +14,14 @@ from collections import Counter as Tally
 from dataclasses import dataclass, field
 
 from tests.framework.raft.vote_floor_model import Violation, explore
-from tests.simulation.faults.plan import checkpointing, draw_plan, leased, reading_at_followers, splitting
+from tests.simulation.faults.plan import (
+    changing_replica_count,
+    checkpointing,
+    draw_plan,
+    leased,
+    reading_at_followers,
+    splitting,
+)
 from tests.simulation.run import run
 from tests.simulation.workloads.features import REDIS_FEATURES, plan_with, splitting_with
 from tests.simulation.zoo import BUGS, broken
@@ -26,7 +33,7 @@ SEEDS_PER_TRIAL = 10_000
 SPECIAL_PLANS = (
     {"leases": leased, "followers": reading_at_followers, "checkpoints": checkpointing}
     | {name: lambda seed, name=name: plan_with(seed, name) for name in REDIS_FEATURES}
-    | {"splits": splitting}
+    | {"replicas": changing_replica_count, "splits": splitting}
     | {f"splits {name}": lambda seed, name=name: splitting_with(seed, name) for name in ("ttl", "quota", "watch")}
 )
 """The functions that draw the plans for the habitats that have plans of their own."""

@@ -37,6 +37,10 @@ FIRST_LEASED_SEED = 1_798_236_000
 """The lowest seed that may draw a plan for lease reads, reads at followers or checkpoints. Tests name lower seeds, whose
 plans must not change.
 """
+FIRST_REPLICA_COUNT_SEED = 1_798_440_000
+"""The lowest seed whose plan with the balancer may change the replica count. Tests name lower seeds, whose plans must not
+change.
+"""
 FIRST_VARIED_STATE_SEED = 1000
 """The lowest seed that draws how its states behave. Tests name lower seeds for their other faults."""
 FIRST_DAMAGED_SEED = 1060
@@ -182,6 +186,8 @@ class Plan:
     """How much damage disks may do: see `damage_budget.py`."""
     planner: bool = False
     """Whether the balancer runs, and an operator submits jobs; see `workloads.jobs`."""
+    changes_replica_count: bool = False
+    """Whether that operator also changes the replica count; see `workloads.replica_count`."""
     zones: int = 1
     moves_max: int = 8
     task_ms_max: int = 0
@@ -276,12 +282,24 @@ def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, plann
     if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
         budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
         planner = not budget and random.Random(f"planner {seed}").random() < 0.3
+    if planner and not budget and seed >= FIRST_REPLICA_COUNT_SEED and seed % 3 == 0:
+        return changing_replica_count(seed, safety_ms)
     plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
     plan = _with_damage(plan, budget) if budget else plan
     plan = _with_varied_states(plan) if seed >= FIRST_VARIED_STATE_SEED else plan
     return (
         with_quiescing(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
     )
+
+
+def changing_replica_count(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
+    """Returns a plan with the balancer in which the replica count changes. It has five or six hosts, mostly in three
+    zones.
+    """
+    draw = random.Random(f"replica count {seed}")
+    plan = _with_varied_states(_with_planner(_draw_plan(seed, 2 * safety_ms), nodes=draw.choice([4, 5, 5])))
+    plan = replace(plan, changes_replica_count=True, shards=2, zones=draw.choice([1, 2, 3, 3, 3]))
+    return with_quiescing(plan) if draw.random() < 0.3 else plan
 
 
 def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
@@ -534,12 +552,12 @@ def with_quiescing(plan: Plan) -> Plan:
     )
 
 
-def _with_planner(plan: Plan) -> Plan:
+def _with_planner(plan: Plan, nodes: int = 0) -> Plan:
     """Returns the plan with the balancer on, few clients, two spares, and usually a lost node. Faults also hit the
-    spares and the catalog's leader.
+    spares and the catalog's leader. `nodes` is the number of founding nodes; with 0 it is drawn.
     """
     draw = random.Random(f"steered {plan.seed}")
-    plan = replace(plan, nodes=draw.choice([3, 3, 4, 5]), spares=2, flips_node=0, operate_every_ms=1)
+    plan = replace(plan, nodes=nodes or draw.choice([3, 3, 4, 5]), spares=2, flips_node=0, operate_every_ms=1)
     share = draw.choice([0.2, 0.5, 1])
     script = _Script(draw, plan.safety_ms, [fault for fault in _faults(plan, draw) if draw.random() < share])
     script.every(8_000, lambda t: Fault(t, "crash leader", for_ms=draw.choice([200, 3_000]), how=draw.choice(ENDS)))

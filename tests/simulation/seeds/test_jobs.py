@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.faults.plan import draw_plan
+from tests.simulation.faults.plan import changing_replica_count, draw_plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.zoo import broken
 
@@ -47,3 +47,27 @@ def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
     verdict = steered(1798206247)
     assert [] == verdict.problems
     assert any("log_refilled" in name for name in verdict.tally)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_replica_count_goes_up_and_down_under_faults() -> None:
+    """Seeds that change the replica count pass, and among them shards grow and shrink, and a change is reversed."""
+    missing = {"voters: 3 to 5", "voters: 5 to 3", "job: replica-count done", "job: replica-count cancelled"}
+    for seed in range(1, 20):
+        verdict = run(seed, changing_replica_count(seed, safety_ms=4_000))
+        assert [] == verdict.problems, f"seed {seed}"
+        if not (missing := missing - verdict.tally.keys()):
+            return
+    pytest.fail(f"no seed had {missing}")
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["voters_added_one_by_one", "shrinking_ignores_zones"])
+def test_a_loss_of_failure_tolerance_is_caught(name: str) -> None:
+    """Each deliberate bug in a change of the replica count violates the invariant within a few seeds."""
+    with broken(name):
+        found = (problem.kind for seed in range(1, 30) for problem in run(seed, changing_replica_count(seed)).problems)
+        assert "failure tolerance" in found

@@ -11,6 +11,7 @@ from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
 from tests.simulation.workloads.redis_collections import HashWorkload, PopWorkload, QueueWorkload
+from tests.simulation.workloads.replica_count import ReplicaCountWorkload
 from tests.simulation.workloads.splits import SplitWorkload
 from tests.simulation.workloads.watches import WatchWorkload
 
@@ -38,7 +39,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     if plan.split_every_ms:
         return [*features_of(replace(plan, split_every_ms=0)), SplitWorkload]
     if plan.planner:
-        return [JobWorkload, *features_of(replace(plan, planner=False))[-1:]]
+        operator = ReplicaCountWorkload if plan.changes_replica_count else JobWorkload
+        return [operator, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
         return [(FEATURES | REDIS_FEATURES)[name] for name in plan.features]
     drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]

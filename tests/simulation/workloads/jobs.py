@@ -1,6 +1,6 @@
 """Worlds in which the balancer runs, an operator submits and cancels jobs of every kind, and a node is lost.
 
-    at each change of voters    no fewer live voters than before; at least three voters; no two on one host
+    at each change of voters    no fewer live voters than before, unless all are live; at least three; no two on one host
     while the node is lost      every shard that has another host to go to drops its voter there
     in the end                  no job is open, and no single move would spread or balance the replicas better
 
@@ -150,7 +150,7 @@ class JobWorkload(Feature):
                 return False
             return not node.lost_ns or world.now_ns < max(node.lost_ns, leader.paused_until) + NOTICED_MS * MS
 
-        if len(after) < VOTERS_MIN or sum(map(live, after)) < sum(map(live, before)):
+        if len(after) < VOTERS_MIN or sum(map(live, after)) < min(len(after), sum(map(live, before))):
             world.fail("live voters", f"shard {replica.shard} goes from {before} to {after}")
         hosts = [world.plan.site_of(nodes[voter].node).host for voter in after if voter in nodes]
         if len(set(hosts)) < len(hosts):
