@@ -12,4 +12,5 @@
 - `scrub`: the CPU time of the scrub and the consistency check.
 - `slow_disk`: what clients notice of a leader's slow disk.
 - `slowed_node`: a node whose syncs can be slowed down, for that benchmark.
+- `split`: what clients notice of a shard split, and what three more nodes bring.
 """
