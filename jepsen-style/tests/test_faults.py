@@ -25,7 +25,7 @@ def test_every_failpoint_is_a_method_of_the_node() -> None:
 def test_every_failpoint_belongs_to_a_nemesis() -> None:
     """Every failpoint is armed by some nemesis."""
     used = {*failpoints.ORDINARY_POINTS, *failpoints.SNAPSHOT_POINTS, *failpoints.MEMBERSHIP_POINTS}
-    assert {*failpoints.POINTS} == used | {*failpoints.START_POINTS}
+    assert {*failpoints.POINTS} == used | {*failpoints.START_POINTS, *failpoints.SPLIT_POINTS}
 
 
 def test_every_nemesis_says_what_it_is_and_what_it_needs() -> None:
@@ -34,7 +34,7 @@ def test_every_nemesis_says_what_it_is_and_what_it_needs() -> None:
         assert nemesis.about, nemesis.name
         assert {*nemesis.needs} <= {*doctor.CAPABILITIES}, nemesis.name
         assert bool(nemesis.volume) <= bool(nemesis.needs), f"{nemesis.name}: a disk of its own needs root"
-        assert nemesis.group in ("process", "network", "time")
+        assert nemesis.group in ("process", "network", "time", "split")
 
 
 def test_what_the_machine_lacks_is_skipped_with_the_reason() -> None:

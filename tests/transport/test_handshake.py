@@ -65,9 +65,9 @@ def test_right_node_of_the_right_cluster_is_welcome() -> None:
         ),
         (replace(HELLO, identity=replace(THEIRS, node=NodeId(1))), HelloRefusalReason.SELF, "dialed by its own id"),
         (
-            replace(HELLO, version_min=8, version_max=9),
+            replace(HELLO, version_min=98, version_max=99),
             HelloRefusalReason.VERSION,
-            "speaks 8 to 9: upgrade the older one",
+            "speaks 98 to 99: upgrade the older one",
         ),
         (replace(HELLO, version_min=0, version_max=0), HelloRefusalReason.VERSION, "speaks 0 to 0"),
     ],
@@ -87,7 +87,7 @@ def test_wrong_dialer_is_refused_with_the_reason(hello: Hello, why: HelloRefusal
         (HelloReply(replace(THEIRS, cluster=ClusterId(71)), PROTOCOL_VERSION_MAX), IdentityMismatch),
         (HelloReply(replace(THEIRS, node=NodeId(9)), PROTOCOL_VERSION_MAX), IdentityMismatch),
         (HelloReply(replace(THEIRS, incarnation=2), PROTOCOL_VERSION_MAX), IdentityMismatch),
-        (HelloReply(THEIRS, 9), UnsupportedVersion),
+        (HelloReply(THEIRS, 99), UnsupportedVersion),
         (HelloReply(THEIRS, 0), UnsupportedVersion),
     ],
     ids=["cluster", "node", "incarnation", "newer version", "older version"],
@@ -104,7 +104,7 @@ def test_newer_incarnation_of_a_node_is_welcome() -> None:
 
 def test_release_that_also_speaks_newer_versions_is_welcome() -> None:
     """During an upgrade the common version is spoken, and what a newer HELLO says besides is ignored."""
-    hello = replace(HELLO, version_max=9)
+    hello = replace(HELLO, version_max=99)
     assert check_hello(hello, MINE, newest_incarnation=0) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
     assert decode_hello(encode_hello(hello)[:-1] + b', "new": [1]}') == hello
     with pytest.raises(ProtocolError):
@@ -139,8 +139,8 @@ def test_release_below_the_feature_level_is_refused() -> None:
 
 def test_release_without_a_common_version_is_told_before_the_rest_is_read() -> None:
     """A HELLO without a common protocol version is refused before the rest of it is parsed."""
-    with pytest.raises(UnsupportedVersion, match="speaks the protocol 8 to 9"):
-        decode_hello(b"\x08\x00\x09\x00whatever")
+    with pytest.raises(UnsupportedVersion, match="speaks the protocol 98 to 99"):
+        decode_hello(bytes([98, 0, 99, 0]) + b"whatever")
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [(NO_CLUSTER, 70), (70, NO_CLUSTER), (NO_CLUSTER, NO_CLUSTER)])

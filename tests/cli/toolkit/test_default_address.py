@@ -66,6 +66,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "jobs cancel": ("label", ExitCode.PRECONDITION),
     "shard list": ("", ExitCode.OK),
     "shard locate": ("k", ExitCode.OK),
+    "shard split": ("1 --dry-run", ExitCode.OK),
     "shard replicas add": ("1 n1", ExitCode.OK),
     "shard replicas promote": ("1 n1", ExitCode.OK),
     "shard replicas move": ("1 n1 n1", ExitCode.USAGE),

@@ -487,7 +487,7 @@ def test_disk_below_its_floor_lets_the_metadata_through() -> None:
     responses[node.node].findings.notices = {"a certificate expires": "certificate_expires"}
     info = cluster_info(node.engine.metadata, responses)
     assert info.healthy
-    assert ["a certificate expires"] == [notice.partition(": ")[2] for notice in info.notices]
+    assert ["certificate_expires", "too_few_hosts"] == [finding.code for finding in info.findings]
     responses[node.node].findings.problems = {"a certificate has expired": "certificate_expired"}
     assert not cluster_info(node.engine.metadata, responses).healthy
     outcomes: list[object] = []
