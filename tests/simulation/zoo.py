@@ -1215,9 +1215,9 @@ def close_anywhere(patch: Patches) -> None:
 
 @_bug("a delete is not copied to the child, and no checksum is compared", "a deleted key returns", "splits")
 def lost_change_not_compared(patch: Patches) -> None:
-    def on_changed(self: CopyTracker, record_key: bytes, size: int) -> None:
+    def on_changed(self: CopyTracker, record_key: bytes, size: int, is_new: bool) -> None:
         if size:
-            original(self, record_key, size)
+            original(self, record_key, size, is_new)
 
     original = patch.set(CopyTracker, "on_changed", on_changed)
     _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))

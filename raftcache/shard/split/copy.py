@@ -33,7 +33,7 @@ from raftcache.shard.request import CallbackSink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
 from raftcache.shard.settings import MS
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseShard, ImportRecords, Operation, Result, WriteResult
@@ -114,6 +114,10 @@ class ShardCopy:
         """When the current batch was sent or, between two batches, when the last one was confirmed."""
         self._paced_until_ns = 0
         """The time before which the setting `jobs.bytes-per-second` lets the pass in key order send nothing."""
+        self._due_bytes = 0
+        """The cost of the records that the pass in key order must send before changed records are sent again, whatever
+        its pace. It is twice the cost of the last of those, so the pass is faster than clients can add records.
+        """
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
         """The cost of the changed records from which writes wait while the children keep up."""
         self._pauses = 0
@@ -211,9 +215,9 @@ class ShardCopy:
         batch = CopyBatch(self._machine.table, tracker, self.split.at)
         if not tracker.has_passed_all:
             # Changed records are best left for the end, because they may change again.
-            if 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
-                batch.add_changed(self._batch_bytes // 2)
-            if now_ns >= self._paced_until_ns:
+            if not self._due_bytes and 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
+                self._due_bytes = 2 * batch.add_changed(self._batch_bytes)
+            elif self._due_bytes or now_ns >= self._paced_until_ns:
                 self._add_next_records(batch, now_ns)
         elif min(tracker.changed_bytes, self._changed_bytes_max) <= last_step_bytes and now_ns >= self._next_pause_ns:
             # One log entry may exceed the limit on changed records, so it is enough that the limit has fallen.
@@ -227,10 +231,14 @@ class ShardCopy:
         self._send_batch(batch, compare=False)
 
     def _add_next_records(self, batch: CopyBatch, now_ns: int) -> None:
-        """Adds the next records in key order to `batch`, and charges them to the setting `jobs.bytes-per-second`."""
+        """Adds the next records in key order to `batch`, and charges them to the setting `jobs.bytes-per-second`
+        unless they are needed to keep up with the clients' writes.
+        """
         count, size = batch.add_next(self._batch_bytes)
         self.copied_records += count
-        if rate := self._context.registry.metadata.settings.jobs_bytes_per_second:
+        if self._due_bytes:
+            self._due_bytes = max(0, self._due_bytes - size - count * RECORD_COST_BYTES)
+        elif rate := self._context.registry.metadata.settings.jobs_bytes_per_second:
             # A paced copy is resumed only at a tick, so it may make up for one.
             since_ns = max(self._paced_until_ns, now_ns - self._context.env.settings.tick_ns)
             self._paced_until_ns = since_ns + size * NS_PER_SECOND // rate

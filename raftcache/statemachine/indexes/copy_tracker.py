@@ -2,9 +2,12 @@
 
     D ......... cursor ......... end of the keys
       copied, except       not copied yet, so
-      those in `changed`   changes need no note
+      those in `changed`   overwrites need no note
 
-It exists only at the leader that makes the copy, and never affects the replicated state.
+A new record counts as changed even ahead of the cursor, although it is then copied twice. Writes are slowed by the
+amount of changed records, and otherwise a client that adds ascending keys could stay ahead of the cursor for ever.
+
+The tracker exists only at the leader that makes the copy, and never affects the replicated state.
 """
 
 from typing import Final
@@ -25,7 +28,7 @@ class CopyTracker:
         self.cursor = TABLE_DATA
         """The record key below which every record has been copied once."""
         self.changed: dict[bytes, int] = {}
-        """The cost of each record below `cursor` that was written or deleted since it was copied, by record key."""
+        """The cost of each record that is new, or was written or deleted since it was copied, by record key."""
         self.changed_bytes = 0
         """The total cost of the records in `changed`."""
 
@@ -34,9 +37,11 @@ class CopyTracker:
         """Whether every record has been copied once, so that only changed ones remain."""
         return self.cursor == _END
 
-    def on_changed(self, record_key: bytes, size: int) -> None:
-        """Notes that the record under `record_key` was deleted, or was written and now has `size` bytes."""
-        if record_key < self.cursor:
+    def on_changed(self, record_key: bytes, size: int, is_new: bool) -> None:
+        """Notes that the record under `record_key` was deleted, or was written and now has `size` bytes. `is_new`
+        says that it did not exist before.
+        """
+        if is_new or record_key < self.cursor or record_key in self.changed:
             cost = RECORD_COST_BYTES + size
             self.changed_bytes += cost - self.changed.get(record_key, 0)
             self.changed[record_key] = cost

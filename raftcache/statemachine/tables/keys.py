@@ -675,7 +675,7 @@ class KeyTable:
         if self.scrub_cursor and record_key < self.scrub_cursor:
             self.scrub_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
         if self.copy_tracker is not None:
-            self.copy_tracker.on_changed(record_key, 0 if new is None else len(new))
+            self.copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
         self.records.set(record_key, new)
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:

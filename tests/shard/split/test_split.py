@@ -43,9 +43,9 @@ from tests.framework.nodes.cluster import (
 from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, LOWER, MIDDLE, UPPER, SplitCluster
 
 
-def loaded(keys: int = 20) -> SplitCluster:
+def loaded(keys: int = 20, **options: object) -> SplitCluster:
     """Returns a cluster whose shard has `LOW_KEY`, `HIGH_KEY` and so many other keys."""
-    nodes = SplitCluster()
+    nodes = SplitCluster(**options)
     names = [LOW_KEY, HIGH_KEY, *[b"k%d" % number for number in range(keys)]]
     nodes.ask(nodes[2], PutMany(names, [b"old"] * len(names)), shard=SHARD)
     return nodes
@@ -291,6 +291,30 @@ def test_writes_that_outrun_the_copy_are_slowed() -> None:
     assert JobState.DONE is nodes.job(job).state
     release(nodes)
     assert {WriteResult} == {type(write.result) for write in writes}
+
+
+@pytest.mark.parametrize("rate", ["0", "1KiB"])
+def test_ascending_keys_cannot_outrun_the_copy(rate: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The split ends although a client always adds more keys ahead of the copy's cursor than a batch carries, also if
+    `jobs.bytes-per-second` is below the client's rate.
+    """
+    monkeypatch.setattr("raftcache.shard.split.copy.SLOW_WRITES_BATCHES", 4)
+    nodes = loaded(settings=replace(EngineSettings(), split_batch_bytes=8 << 10))
+    set_setting(nodes, "jobs.bytes-per-second", rate)
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    writes = []
+    for _ in range(100):
+        if not nodes.job(job).is_open:
+            break
+        if all(write.request.replied for write in writes):
+            keys = [b"{bar}%06d" % (len(writes) + number) for number in range(20)]
+            writes += [nodes.ask(nodes[2], Put(key, bytes(100)), run=False) for key in keys]
+            nodes.run()
+        if not nodes.held:
+            nodes.tick()
+        release(nodes, for_good=False)
+    assert JobState.DONE is nodes.job(job).state
 
 
 def test_slots_are_served_while_the_catalog_has_no_leader() -> None:
