@@ -46,6 +46,7 @@ def main() -> int:
             folder=folder,
             bug=arguments.bug,
             grpc_server=arguments.grpc_server,
+            splits=arguments.splits,
         )
     )
 
@@ -71,6 +72,7 @@ def _arguments() -> argparse.Namespace:
     run.add_argument("--nemesis", help="comma-separated names; `doctor` lists them; also chaos and none")
     run.add_argument("--seed", type=int, help="seed of the first run; each further run adds 1")
     run.add_argument("--nodes", type=int, default=3)
+    run.add_argument("--splits", action="store_true", help="split shards in every run, beside its nemesis")
     run.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where the runs' folders go")
     run.add_argument("--bug", default="", help="a deliberate bug of tests/simulation/zoo.py")
     run.add_argument(

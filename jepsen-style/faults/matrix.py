@@ -45,6 +45,8 @@ class Request:
     folder: Path
     bug: str = ""
     grpc_server: str = ""
+    splits: bool = False
+    """Whether shards are split in every run, beside its nemesis."""
 
 
 def run_matrix(request: Request) -> int:
@@ -83,6 +85,7 @@ def run_matrix(request: Request) -> int:
             nodes=request.nodes,
             bug=request.bug,
             grpc_server=request.grpc_server,
+            splits=request.splits,
             skipped=skipped,
         )
         tally.add(plan, run(plan, show), show)

@@ -78,6 +78,8 @@ class Plan:
     """The name of a deliberate bug from `tests/simulation/zoo.py` that the nodes run with, or empty."""
     grpc_server: str = ""
     """The gRPC server of all nodes, one of `GRPC_SERVERS`. If it is empty, the seed draws one."""
+    splits: bool = False
+    """Whether shards are split beside the nemesis. Chaos splits them in any case."""
     skipped: dict[str, str] = field(default_factory=dict)
     """Nemeses that cannot be done here, and why. Chaos leaves them out."""
 
@@ -87,6 +89,7 @@ class Plan:
         words += [f"NODES={self.nodes}"] if self.nodes != REPLICAS else []
         words += [f"GRPC_SERVER={self.grpc_server}"] if self.grpc_server else []
         words += [f"BUG={self.bug}"] if self.bug else []
+        words += ["SPLITS=1"] if self.splits else []
         return f"make jepsen {' '.join(words)}"
 
 
@@ -222,10 +225,11 @@ class Run:
     def _choices(self) -> list[list[Nemesis]]:
         """Returns, for each nemesis task, the nemeses that it draws from. A chaos run has one task for each group."""
         plan = self.plan
-        if plan.nemesis == NONE:
-            return []
         if plan.nemesis != CHAOS:
-            return [[NEMESES[plan.nemesis]]]
+            chosen = [] if plan.nemesis == NONE else [NEMESES[plan.nemesis]]
+            if plan.splits and not any(each.group == NEMESES["split"].group for each in chosen):
+                chosen.append(NEMESES["split"])
+            return [[each] for each in chosen]
         groups: dict[str, list[Nemesis]] = {}
         for each in NEMESES.values():
             if each.chaos and each.name not in plan.skipped and each.volume in ("", self._volume()):
