@@ -129,8 +129,8 @@ def measure_pause(cluster: Cluster, options: argparse.Namespace) -> None:
         f"job {job.state} after {seconds:.1f} s: {len(own):,} keys of {len(value):,} bytes, {len(own) / seconds:,.0f} keys/s"
     )
     say(f"disk space of a node: {max(disk_before) / MB:,.0f} MB before, and {extra / MB:,.0f} MB more afterwards")
-    paused = [event["paused_ms"] for node in cluster.nodes for event in node.events("split_closed")]
-    say(f"the leader held writes back for {paused} ms until the shard closed")
+    paused = [event["paused_ms"] for node in cluster.nodes for event in node.events("split_opened")]
+    say(f"writes were held back for {paused} ms, until both new shards were open")
     for name, old, new in zip(("the split shard", "the other shard"), before, during, strict=True):
         p99s = latency_ms(old, 0.99), latency_ms(new, 0.99)
         say(

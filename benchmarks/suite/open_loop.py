@@ -59,7 +59,8 @@ class OpenLoad(UnaryLoad):
                 for target in self.targets:
                     target.flush()
                 await asyncio.sleep(max(TICK_SECONDS, (self._due_ns - now_ns) / 1e9))
-            await self._done
+            if self._in_flight:
+                await self._done
         self.result.seconds = (time.perf_counter_ns() - began_ns) / 1e9
         self.result.loader_cpu_seconds = time.process_time() - cpu
         for target in self.targets:
