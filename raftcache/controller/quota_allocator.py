@@ -155,8 +155,8 @@ class QuotaAllocator:
             self._take_step(round_, self._allocate(slots, reports))
 
     def _take_step(self, round_: UsageRound, steps: Iterator[bool]) -> None:
-        """Continues the allocation of a round until its next pause, and schedules the rest. The round ends with the
-        last step, so no reports are collected while its allocations are still being sent.
+        """Runs the next of the `steps` of a round of quota allocation, and schedules the step after it. The round ends
+        only after the last step, so that no usage reports are collected while quotas are still being sent.
         """
         if round_ is not self._round:
             return

@@ -90,8 +90,8 @@ def are_ascending(ranges: Sequence[SlotRange]) -> bool:
 def follow_split(
     gateway: Gateway, shard: ShardId, deadline_ns: int, done: Callable[[RaftCacheError | None], None]
 ) -> None:
-    """Waits until this node's shard map has replaced `shard`, which is said to be closed, by its children. It then
-    calls `done` with None, perhaps at once. `done` gets an error if time runs out, or if the shard is not closed.
+    """Calls `done` with None, perhaps at once, when this node's shard map shows that a split has replaced `shard`. It
+    calls `done` with an error if the deadline passes, or if the shard turns out not to have been split.
     """
     if not gateway.routes.owns_slots(shard):
         done(None)

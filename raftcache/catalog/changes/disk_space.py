@@ -101,8 +101,10 @@ def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: 
 
 
 def check_in_steps(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> Iterator[None]:
-    """Does what `check_disk_space` does, as a generator that yields after every `STEP_REPLICAS` replicas, so that the
-    caller can let the event loop run.
+    """Checks that the nodes have disk space for the jobs that are in the metadata `after` and not in `before`. It
+    yields after every `STEP_REPLICAS` replicas, so that the caller can let the event loop run.
+
+    Raises: `PreconditionFailed` if a new job lacks disk space.
     """
     # The changes that the new jobs have begun are yet to be checked, so they must not count as reserved.
     waiting = ClusterMetadata(after.cluster, after.epoch, after.nodes, before.shards)

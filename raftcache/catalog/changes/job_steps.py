@@ -216,11 +216,10 @@ def _cancel_if_hopeless(
 def _is_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaCountChange, conditions: NodeConditions
 ) -> bool:
-    """Returns whether a change of the shard's number of voters should be cancelled, so that its job can choose other
-    nodes and the shard can be healed meanwhile.
+    """Returns whether `change` should be cancelled, so that its job can choose other nodes and the shard can be healed.
 
-    That is so if a node that should get a replica is leaving or has long been unusable, or if a voter that should stay
-    is down while a live one would be removed.
+    Adding voters is hopeless if a node that should get one is leaving the cluster or has long been unusable. Removing
+    voters is hopeless if it would remove a live voter and keep one that is down.
     """
     if change.outgoing:
         staying = tuple(voter.node for voter in shard.voters() if voter.replica not in change.outgoing)
@@ -232,8 +231,10 @@ def _is_hopeless(
 def _awaited_voters(
     shard: ShardMetadata, staying: tuple[NodeId, ...], conditions: NodeConditions
 ) -> tuple[NodeId, ...]:
-    """Returns the nodes that must respond again before the shard may shrink to its voters on the nodes `staying`. They
-    are those of `staying` that are down, unless all voters that are to be removed are down too.
+    """Returns the nodes that must come back up before the shard may remove all its voters outside the nodes `staying`.
+
+    A shard must not remove a live voter while it keeps one that is down. So the result is the nodes in `staying` whose
+    voters are down. It is empty if no live voter would be removed.
     """
     down = conditions.voters_down(shard)
     if all(voter.node in down for voter in shard.voters() if voter.node not in staying):
@@ -471,8 +472,9 @@ class JobStepper:
         return ""
 
     def _follow_split(self, job: Job, spec: SplitSpec) -> Job:
-        """Asks the leader to abort a running split if one of its nodes has long been down, full or stuck, because the
-        split would keep that node's shards from being healed. Returns the job, which the shard's leader will end.
+        """Marks a running split as cancelled if one of its nodes has long been down, full or stuck, so that the split
+        does not block the healing of that node's shards. Returns the job, which stays open until the shard's leader has
+        finished or aborted the split.
         """
         gone = [
             placed.node

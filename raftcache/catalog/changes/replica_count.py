@@ -47,10 +47,10 @@ def planned_replicas(shard: ShardMetadata) -> tuple[ReplicaMetadata, ...]:
 
 
 def shards_to_resize(metadata: ClusterMetadata, *, shrink: bool) -> dict[ShardId, int]:
-    """Returns the number of voters that each shard is to get, for the shards that have another number now or whose
-    number is changing. Shards with more voters than the replica count are included only with `shrink`.
+    """Returns the target number of voters for each shard that needs more voters, or whose number is already changing.
+    With `shrink`, it also includes the shards that have more voters than the replica count.
 
-    The order is that in which the shards should change. The catalog grows first and shrinks last, because no lost
+    The shards are in the order in which they should change. The catalog grows first and shrinks last, because no lost
     replica is rebuilt without it.
     """
     count, possible = metadata.settings.replicas, metadata.voters_per_shard()
@@ -128,8 +128,8 @@ def with_voters_removed(
 def _with_members_recorded(
     metadata: ClusterMetadata, *, shard_id: ShardId, change: ReplicaCountChange, members: Configuration
 ) -> ClusterMetadata:
-    """Returns the metadata with the shard's `change` ended, and with the replicas that it concerned listed as the Raft
-    configuration `members` has them. Nothing changes if `change` is no longer the shard's change.
+    """Returns the metadata with the shard's `change` ended, and with its list of replicas updated from the Raft
+    configuration `members`. It returns `metadata` unchanged if `change` is no longer in progress.
     """
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:

@@ -116,7 +116,9 @@ def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
 
 
 def _with_voters(metadata: ClusterMetadata, *, child: ShardMetadata) -> ClusterMetadata:
-    """Returns the metadata with all replicas of the new shard `child` listed as voters, if its entry is unchanged."""
+    """Returns the metadata with all replicas of the new shard `child` listed as voters. It returns `metadata` unchanged
+    if the shard has been changed or removed since `child` was read.
+    """
     if metadata.shards.get(child.shard) != child:
         return metadata
     voters = tuple(replace(placed, membership="voter") for placed in child.replicas)
@@ -132,7 +134,9 @@ def with_split_cancelled(metadata: ClusterMetadata, parent: ShardMetadata) -> Cl
 
 
 def listed_split(metadata: ClusterMetadata, parent: ShardId, first_child: ShardId) -> Split | None:
-    """Returns the split of the shard `parent` that is in progress if its first child is this one, and otherwise None."""
+    """Returns the split in progress of the shard `parent`. Returns None if there is no such split, or if its first new
+    shard is not `first_child`.
+    """
     shard = metadata.shards.get(parent)
     split = shard.change if shard is not None else None
     return split if isinstance(split, Split) and split.first_child == first_child else None
@@ -171,10 +175,10 @@ def with_split_finished(
 def with_split_aborted(
     metadata: ClusterMetadata, *, parent: ShardId, first_child: ShardId, why: str, may_retry: bool, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata without a split that the log of the shard `parent` has aborted, and without its children.
+    """Returns the metadata with the aborted split of the shard `parent` removed, together with its two new shards.
 
-    The job ends if it was being cancelled. Otherwise it begins again if that may help (`may_retry`), up to
-    `RETRIES_MAX` times, and fails with the reason `why` if not.
+    If the split's job was being cancelled, it ends as cancelled. Otherwise, with `may_retry`, it is queued again, at
+    most `RETRIES_MAX` times. In all other cases it fails with the reason `why`.
     """
     split = listed_split(metadata, parent, first_child)
     if split is None:
@@ -194,7 +198,9 @@ def with_split_aborted(
 
 
 def without_closed_shards(metadata: ClusterMetadata, due: set[ShardId]) -> ClusterMetadata:
-    """Returns the metadata without those of the shards `due` that a split has closed. Nodes then delete their replicas."""
+    """Returns the metadata without the shards in `due`, so that nodes delete their replicas. A shard is only removed if
+    a split has closed it.
+    """
     gone = {
         number for number in due & metadata.shards.keys() if isinstance(metadata.shards[number].change, ClosedShard)
     }

@@ -176,8 +176,8 @@ class _SaveAttempt:
 
     @contextmanager
     def _skipping_split_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> Iterator[None]:
-        """Ends the block without an error if the cluster responds that the shard was split. It notes that for the next
-        attempt, and lets the node delete its copy of the shard.
+        """Suppresses the error in the `with` block that says that the shard `of.shard` was split. In that case it
+        remembers the shard for the next attempt at the backup, and lets the node delete the copy made for the backup.
         """
         try:
             yield

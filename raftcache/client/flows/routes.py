@@ -135,7 +135,9 @@ class ClientRoutes:
         return table.slots[self._pinned_slot if of_key and self._pinned_slot >= 0 else slot]
 
     def lists(self, shard: int) -> bool:
-        """Returns whether the client's shard map lists `shard`. It stops doing so once it shows the shard's split."""
+        """Returns whether the client has a shard map that lists `shard`. A map from after the shard's split
+        does not.
+        """
         table = self.table
         return table is not None and shard in table.replicas
 

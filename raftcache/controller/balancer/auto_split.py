@@ -82,6 +82,8 @@ class AutoSplitter:
         return plan.is_pending
 
     def _on_points(self, shard: ShardId, points: SplitPoints | RaftCacheError | None) -> None:
-        """Stores a leader's response with the split points of its shard. Without one, the next round asks again."""
+        """Stores the split points that the leader of `shard` has sent. An error or None is ignored, because the next
+        balancing round asks again.
+        """
         if isinstance(points, SplitPoints):
             self._seen.points[shard], self._age_ms[shard] = points, 0

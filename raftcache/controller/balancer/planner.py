@@ -373,8 +373,9 @@ class _Planner:
         )
 
     def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
-        """Returns whether the shard's replica on `source` would share less with the other voters on a host of its own
-        in one of `domains`, which are zones and racks. Only the first `known` fields of `DomainOverlap` count.
+        """Returns whether moving the shard's replica from `source` to a separate host in one of `domains` (zones and
+        racks) would make it share fewer failure domains with the other voters. Only the first `known` fields of
+        `DomainOverlap` are compared.
         """
         others = [self._localities[node] for node in shard.voters if node != source]
         here = domain_overlap(self._localities[source], others)[:known]

@@ -75,7 +75,9 @@ class SplitObservations:
     """Whether the balancer was free to use all nodes in its last round, and had nothing to do."""
 
     def record_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> None:
-        """Updates `calm_ms` and `hot_ms` with the view of one balancing round, `passed_ms` after the previous one."""
+        """Updates for how long all nodes have been healthy, and for how long each shard has been overloaded.
+        `passed_ms` is the time since the previous balancing round.
+        """
         self.calm_ms = 0 if _node_trouble(metadata, cluster) else self.calm_ms + passed_ms
         self.hot_ms = {shard: self.hot_ms.get(shard, 0) + passed_ms for shard in _hot_shards(cluster)}
 
@@ -152,8 +154,8 @@ def _data_shards(cluster: ClusterView) -> list[ShardView]:
 
 
 def _hot_shards(cluster: ClusterView) -> list[ShardId]:
-    """Returns the shards with much more than one node's share of the requests whose leader is busy, while another node
-    uses at most half as much CPU time.
+    """Returns the overloaded shards. Such a shard gets at least `HOT_SHARE` times the requests of an average node. In
+    addition, its leader's CPU is busy, and another node uses at most half as much CPU time.
     """
     shards = _data_shards(cluster)
     able = [node.cpu_percent for node in cluster.nodes.values() if node.responsive and node.accepts_replicas]
@@ -181,10 +183,10 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
 
 
 def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the nodes among `receivers` that lead no shard, if a split is the way to give them one.
+    """Returns the nodes among `receivers` that lead no shard, and that should get one to lead through a split.
 
-    It is if there are fewer shards than receivers, or once the balancer has done what it can. It is not while an
-    operator places replicas or leaders by hand.
+    The list is empty if the balancing of replicas or leaders is off, or if there are already `SHARDS_PER_NODE_MAX`
+    shards per receiver. With at least one shard per receiver, it is also empty until the balancer has finished.
     """
     shards, settings = _data_shards(cluster), cluster.settings
     if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
@@ -211,8 +213,8 @@ def _candidates(
 
 
 def _weight(shard: ShardView) -> tuple[int, int, int]:
-    """Returns the sort key by which a shard is chosen to be shared with an idle node: its load, then its size, then its
-    number of slots. A load or size that is too small to tell counts as 0.
+    """Returns the sort key for choosing the shard to split when a node leads none: the shard's load, its size, and its
+    number of slots. A load below `SMALL_LOAD` or a size below `SMALL_BYTES` counts as 0.
     """
     load = shard.load if shard.load >= SMALL_LOAD else 0
     return load, shard.state_bytes if shard.state_bytes >= SMALL_BYTES else 0, shard.slots
@@ -227,8 +229,11 @@ def _divisible(
     seen: SplitObservations,
     plan: SplitPlan,
 ) -> list[tuple[ShardView, SplitTrigger, Slot | None]]:
-    """Returns the first of the `candidates` that a split would or may divide evenly enough, each with the slot for it,
-    or with None if it is not measured yet. It fills in `plan.to_measure`, and adds notices about the others.
+    """Returns up to `LOOKAHEAD` of the `candidates`, each with the slot at which to split it. The slot is None if the
+    shard's split points are not known yet. Shards that are known not to divide evenly enough are left out.
+
+    It adds the shards whose split points later rounds need to `plan.to_measure`. It adds a notice to `plan` for each
+    oversized or overloaded shard that a single slot dominates.
     """
     divisible: list[tuple[ShardView, SplitTrigger, Slot | None]] = []
     for shard, trigger in candidates:
@@ -249,7 +254,11 @@ def _divisible(
 
 
 def _point_for(shard: ShardView, trigger: SplitTrigger, points: SplitPoints) -> SplitPoint | None:
-    """Returns the point that halves what `trigger` is about, or None if the shard has too little of that to tell."""
+    """Returns where to split the shard, or None if it has too few records, requests or slots to choose a point.
+
+    A split for size halves the bytes, and a split for load halves the requests. A split for an idle node halves the
+    requests if there are enough, otherwise the bytes if there are enough, and otherwise the slots.
+    """
     if trigger is SplitTrigger.SIZE:
         return points.by_size if points.records else None
     if trigger is SplitTrigger.LOAD or (shard.load >= SMALL_LOAD and points.by_load is not None):
@@ -289,11 +298,11 @@ def _refusal(metadata: ClusterMetadata, shard: ShardView, at: Slot | None) -> st
 
 
 def _pauses(metadata: ClusterMetadata, now_ms: int) -> tuple[bool, set[ShardId]]:
-    """Returns whether all automatic splits must wait because one has failed or was cancelled, and the shards that must
-    be left alone for that reason.
+    """Returns whether all automatic splits are paused after a failed or cancelled split, and the set of shards that
+    have a pause of their own.
 
-    Each failure doubles the wait: for all shards until a split succeeds, and for its own shard for good. So a shard
-    that can never be split does not keep the others from it.
+    Each failure doubles both the general pause and the pause of the failed shard. A successful split resets the
+    doubling of the general pause only. So a shard whose splits always fail does not block the splits of other shards.
     """
     settings = metadata.settings
 

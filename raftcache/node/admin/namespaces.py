@@ -163,8 +163,10 @@ class NamespaceAdmin:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _collect_statistics(self, *, leaders: bool) -> list[ReplicaUsageReport]:
-        """Returns the namespace usage of all replicas, or with `leaders` only of those that lead. For a moment a split
-        has closed a shard and not opened its children, so it asks again if one of those has no report.
+        """Returns the namespace usage reports of all replicas, or only of the shards' leaders if `leaders` is set.
+
+        If a shard that takes part in a split sends no report, all reports are collected again. After
+        `SPLIT_TIMEOUT_NS`, the result is returned without that shard.
         """
         registry = self._node.require_engine().registry
         give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS

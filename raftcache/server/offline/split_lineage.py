@@ -27,7 +27,9 @@ Ranges = tuple[tuple[Slot, Slot], ...]
 
 
 class SlotClaims:
-    """The slots that no recovered shard supplies yet. The shards must claim theirs from the youngest to the oldest."""
+    """Tracks, during an offline recovery, which slots have no shard yet from which to recover their keys. Shards must
+    claim their slots newest first, so that the children of a split take precedence over their parent.
+    """
 
     def __init__(self, metadata: ClusterMetadata) -> None:
         self._metadata = metadata
@@ -40,8 +42,9 @@ class SlotClaims:
         return ranges_of(self._free.intersection(_slots_in(ranges)))
 
     def claim(self, ownership: SlotOwnership, *, is_complete: bool) -> Ranges:
-        """Returns the slots that the shard with this `ownership` supplies: those that it has or had, and that no younger
-        shard has claimed. `is_complete` says that the shard is proven to have all its committed entries.
+        """Claims and returns the slots to recover from the shard that `ownership` describes. These are its present or
+        former slots that no newer shard has claimed. `is_complete` says that the shard is proven to have all its
+        committed log entries.
         """
         if ownership.phase is ShardPhase.FILLING and is_complete:
             self._never_opened.add(ownership.shard)
@@ -50,8 +53,9 @@ class SlotClaims:
         return ranges
 
     def outdated(self, ownership: SlotOwnership, supplied: Ranges) -> Ranges:
-        """Returns those of the slots that a shard has `supplied` in which writes may be missing because it was split,
-        and the new shard that has accepted them is lost.
+        """Returns the slots in `supplied` that may lack recent writes. `supplied` are the slots recovered from the
+        shard that `ownership` describes. Writes may be missing if a split gave a slot to a new shard, which is now
+        lost.
         """
         if ownership.phase is ShardPhase.CLOSED:
             ((lo, hi),), first, at = ownership.ranges, ownership.split, ownership.split_at
@@ -83,11 +87,13 @@ def infer_ownership(
     *,
     is_first: bool,
 ) -> SlotOwnership:
-    """Returns the slots and the phase of a checkpoint that has lost its own record of them, as far as the cluster's
-    `metadata` and the log `entries` after the checkpoint tell. `used_slots` are those in which it has records, and
-    `is_first` says that it is the shard's initial state.
+    """Returns the slots and the phase of a shard whose checkpoint has lost this information. They are inferred from the
+    cluster's `metadata` and the log `entries` after the checkpoint. `used_slots` are the slots in which the checkpoint
+    has records, and `is_first` says that the checkpoint is the shard's initial state.
 
-    A shard that may never have opened counts as filling. A closed one counts as open, as it was before.
+    The phase is `FILLING` for a split's new shard that may never have served clients. Otherwise it is `OPEN`, even if a
+    split has closed the shard.
+
     Raises: `Corruption` if an entry cannot be decoded.
     """
     filling, is_child = SlotOwnership(shard, (), ShardPhase.FILLING), False

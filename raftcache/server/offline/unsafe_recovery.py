@@ -212,8 +212,8 @@ def _replaced_note(shard: ShardId) -> str:
 
 
 def _describe_outdated(slots: Ranges) -> str:
-    """Returns a description of the writes that are lacking where a split shard stands in for a lost child, which had
-    these `slots`. It is empty if there are none.
+    """Returns text for the operator which says that `slots` may lack the writes made since a split, because their new
+    shard is lost. Returns "" if `slots` is empty.
     """
     names = ", ".join(format_slots(slots))
     return f"perhaps writes to the slots {names} since its split: their new shard is lost" if slots else ""

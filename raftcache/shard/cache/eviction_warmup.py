@@ -141,8 +141,8 @@ class EvictionWarmup:
                 self._env.scheduler.call_soon(self._step)
 
     def _parent_replicas(self, replica: Replica) -> list[tuple[ReplicaId, NodeId]]:
-        """Returns the replicas, with their nodes, of the shard from which that of `replica` was split, if it still
-        exists. Its leader comes first, because it has seen the most reads.
+        """Returns the replicas and nodes of the parent shard, whose split created the shard of `replica`. The parent's
+        leader comes first, because it has seen the most reads. The list is empty if no parent exists.
         """
         parent = CATALOG_SHARD if replica.machine is None else replica.machine.ownership.parent
         listed = self._registry.metadata.shards.get(parent)

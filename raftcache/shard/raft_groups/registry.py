@@ -136,8 +136,8 @@ class ReplicaRegistry:
         return 0 < shard < self.metadata.next_shard and shard not in self.metadata.shards
 
     def is_needed(self, shard: ShardId) -> bool:
-        """Returns whether the cluster depends on the shard to serve clients. It does not on a shard that a split is
-        still filling or has closed.
+        """Returns whether the cluster needs the shard to serve clients. The result is False for a new shard to which a
+        split is still copying records, and for a shard that a split has closed.
         """
         listed = self.metadata.shards.get(shard)
         return listed is None or shard == CATALOG_SHARD or shard in self.owners

@@ -165,8 +165,9 @@ class Replica:
 
     @property
     def is_open(self) -> bool:
-        """Whether the replica has a state in which its shard serves its slots. A shard that a split is still filling,
-        or has closed, does not, and its leader must leave its keys alone.
+        """Whether the shard serves its slots, according to this replica's state machine. It is False without a state
+        machine, while a split copies records into the shard, and after a split has closed the shard. The leader must
+        not change keys on its own while it is False.
         """
         return self.machine is not None and self.machine.is_open
 

@@ -99,7 +99,9 @@ class SplitGate(WriteGate):
         self._tracker = tracker
 
     def is_in_force(self) -> bool:
-        """Returns whether the copy for the split goes on, which it does only within one term of its leader."""
+        """Returns whether this gate still applies to writes: the split's copy has not been stopped, and the replica
+        still leads in the term in which the copy began.
+        """
         return not self.is_removed and self._raft.term == self._term and self._raft.role is RaftRole.LEADER
 
     def blocks(self, request: Request) -> bool:

@@ -144,7 +144,9 @@ class PendingWrites:
             self._queue.append(request)
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
-        """Puts `request` at the front of the queue, but behind the operations of the `urgent` types that are there."""
+        """Inserts `request` before the first queued write whose operation is not of an `urgent` type, or else at the
+        end.
+        """
         position = 0
         while position < len(self._queue) and isinstance(self._queue[position].operation, urgent):
             position += 1

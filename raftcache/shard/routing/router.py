@@ -240,10 +240,12 @@ class Router:
         return found
 
     def _may_learn_of(self, shard: ShardId, request: Request) -> bool:
-        """Returns whether a write should wait for newer cluster metadata, because its session is of a shard that a split
-        may just have made. Any other shard would say that the session has expired, and so leave its outcome unknown.
+        """Returns whether the write `request`, whose session belongs to `shard`, should wait for newer cluster
+        metadata.
 
-        It waits for half of `limits.leader_timeout_ms` at most, because the session may be of another cluster.
+        It should if `shard` is newer than all shards that this node knows, as just after a split. Any other shard would
+        report the session as expired, and leave the write's outcome unknown. The write waits for at most half of
+        `limits.leader_timeout_ms`, because its session may belong to another cluster.
         """
         give_up_ns = request.retry_until_ns - self._settings.leader_timeout_ns // 2
         return shard >= self._registry.metadata.next_shard and self._clock.monotonic_ns() < give_up_ns
@@ -292,8 +294,8 @@ class Router:
                 self._pending.reply(request, SessionExpired(f"{gone} with its sessions; {unknown}"), shard)
 
     def _keep_until_open(self, shard: ShardId, waiting: list[Request]) -> list[Request]:
-        """Keeps the requests for a shard that a split is still filling until `on_opened`, and returns the commands of
-        that split, which must pass.
+        """Holds back the `waiting` requests until `shard`, which a split is creating, begins to serve its slots. The
+        split's own commands are not held back, and are returned for the caller to route.
         """
         passing = []
         for request in waiting:

@@ -140,7 +140,7 @@ class ShardCopy:
 
     @property
     def paused_ms(self) -> int:
-        """How long writes have been waiting for the last step."""
+        """The time since the shard's writes were last paused for the final step of the copy."""
         return (self._clock.monotonic_ns() - self._pause_began_ns) // MS
 
     def waits_for(self) -> str:
@@ -187,8 +187,8 @@ class ShardCopy:
         self.advance()
 
     def advance(self) -> None:
-        """Takes the next step of the copy if the last one has ended. Damage to the shard's state is passed to the
-        node's supervisor of replicas.
+        """Continues the copy, unless a batch or the command to close the shard is in flight. It also resumes writes
+        that have been paused for too long. Errors, such as a damaged record, go to the node's supervisor of replicas.
         """
         if not self.is_started or self._gate.is_removed or self._is_closing or not self.is_current:
             return
@@ -210,7 +210,9 @@ class ShardCopy:
     # --- While writes go on -------------------------------------------------------------------------------------------
 
     def _copy_or_pause(self, now_ns: int) -> None:
-        """Sends the next batch while writes go on, or holds them back for the last step once little is left."""
+        """Sends the next batch of records to the two new shards. If only a few changed records are left to copy, it
+        instead pauses the shard's writes for the final step of the copy.
+        """
         tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
         batch = CopyBatch(self._machine.table, tracker, self.split.at)
         if not tracker.has_passed_all:
@@ -246,8 +248,8 @@ class ShardCopy:
     # --- The last step ------------------------------------------------------------------------------------------------
 
     def _take_last_step(self) -> None:
-        """Once the shard's log is applied, sends the remaining changes with the checksums. When the children have
-        confirmed those, it proposes to close the shard.
+        """Sends the remaining changed records and the expected checksums to the two new shards. If both have already
+        confirmed the checksums, it proposes to close the shard. It does nothing until the shard's whole log is applied.
         """
         applied = self._machine.applied_index
         if applied < self.replica.raft.last_index:
@@ -262,15 +264,19 @@ class ShardCopy:
         self._send_batch(batch, compare=not self._tracker.changed)
 
     def _on_close_ended(self, outcome: Result | RaftCacheError) -> None:
-        """Lets writes go on if the shard has not closed. If the outcome is unknown, the entry may still close it, but
-        only before any of those writes.
+        """Resumes the paused writes if the shard is still open after the proposal of `CloseShard` has ended.
+
+        This is safe even if `outcome` leaves open whether the proposal will commit. `CloseShard` can only take effect
+        before the resumed writes in the log, and the closed shard then refuses them.
         """
         self._is_closing = False
         if self._machine.is_open:
             self._resume_writes()
 
     def _resume_writes(self) -> None:
-        """Puts the last step off, and lets the writes that have waited for it go on."""
+        """Resumes the writes that were paused for the final step of the copy, and postpones that step by
+        `PAUSE_AGAIN_NS`.
+        """
         self._gate.blocks_all, self._compared = False, None
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
         self._next_pause_ns = self._clock.monotonic_ns() + PAUSE_AGAIN_NS
@@ -303,7 +309,9 @@ class ShardCopy:
         self._context.send(child, self._unconfirmed[child], partial(self._on_imported, child))
 
     def _on_imported(self, child: ShardId, outcome: Result | RaftCacheError) -> None:
-        """Handles a child's response to a batch, and sends the next batch once both have taken theirs."""
+        """Handles the response of the new shard `child` to a batch of records. The copy continues once both new shards
+        have stored their batches. A refused batch or a wrong checksum fails the copy, and other errors cause a retry.
+        """
         if self._gate.is_removed:
             return
         if isinstance(outcome, PreconditionFailed):

@@ -136,7 +136,11 @@ class Splitter:
             self._context.ready_queue.add(replica)
 
     def _step(self, replica: Replica, split: Split) -> None:
-        """Takes the next step of `split` at this node's `replica` of the parent. A follower only notes the closing."""
+        """Advances `split` at this node's `replica` of the shard that is being split.
+
+        The leader copies the records, aborts the split, or opens the two new shards. Once the split has closed the
+        shard, leader and followers alike make their node route its slots to the new shards.
+        """
         machine = replica.machine
         assert machine is not None, f"replica {replica.replica_id} has no state"
         if not machine.is_open:
@@ -209,8 +213,8 @@ class Splitter:
     def _on_opened(
         self, shard: ShardId, first_child: ShardId, opening: Opening, child: ShardId, outcome: Result | RaftCacheError
     ) -> None:
-        """Notes that a child of the closed `shard` is open, unless the command has failed, and records the end of the
-        split once both are.
+        """Handles the response to the command that opens `child`, a new shard of the split of `shard`. An error is
+        ignored. Once both new shards are open, it marks the split as finished in the cluster metadata.
         """
         if not isinstance(outcome, RaftCacheError) and child not in opening.opened:
             opening.opened.add(child)
@@ -226,8 +230,11 @@ class Splitter:
         record: Callable[..., ClusterMetadata],
         on_recorded: Callable[[], None] = lambda: None,
     ) -> None:
-        """Applies `record`, a function of `catalog.changes.split`, to the split of `shard` in the catalog, unless such an
-        update is in flight. If it fails, a later step repeats it.
+        """Writes the progress or the end of the split of `shard` to the cluster metadata. `record` computes the new
+        metadata from the old, and `on_recorded` is called once the update has succeeded.
+
+        It does nothing while an earlier update for `shard` is in flight. A failed update is not retried here, so the
+        caller must call again.
         """
 
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:

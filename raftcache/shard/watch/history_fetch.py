@@ -109,7 +109,9 @@ class HistoryFetcher:
                 self._push_commits(shard, self._settings.push_commits)
 
     def forget_closed(self) -> None:
-        """Forgets the requests to announce commits at once that were sent for shards which a split has closed."""
+        """Forgets, for each shard that a split has closed, when this node last asked the shard's leader to announce
+        commits without delay.
+        """
         owners = self._registry.owners
         self._push_requested = {shard: each for shard, each in self._push_requested.items() if shard in owners}
 
@@ -270,8 +272,8 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 
 
 def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
-    """Returns the error for watchers whose next changes were made in a shard that has been split since, and of which no
-    replica responds. The changes may still be kept, so it tells them to resume.
+    """Returns the error for a `fetch` of key changes from before a split, when no replica of the old shard responds.
+    The error tells the watcher to resume from its position, because the changes may still exist.
     """
     return Unavailable(
         f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "

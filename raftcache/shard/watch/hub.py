@@ -334,8 +334,8 @@ class WatchHub:
         return divided
 
     def _replace(self, old: WatchCursor, spans: dict[ShardId, list[RevisionSpan]]) -> None:
-        """Replaces a cursor in a closed shard with one in each shard of `spans`. They take over whatever the old cursor
-        was waiting for: the shard's current revision, the start of the watcher, its sink, or new changes.
+        """Replaces a watcher's cursor `old`, whose shard a split has closed, with one cursor for each shard in `spans`.
+        The new cursors continue in the state of `old`: for example, they are paused if `old` was paused.
         """
         watcher, closed = old.watcher, self._detach(old)
         old.is_replaced = True

@@ -162,8 +162,8 @@ class FanoutCall:
             self._submit_round(operations)
 
     def _restart(self, error: RaftCacheError | None) -> None:
-        """Begins the call again now that the shard map shows a split, or responds with the `error` that has ended the
-        wait for that.
+        """Starts the call again after it has waited for this node's shard map to show a split. If waiting has failed
+        with `error`, or the call cannot start, the client gets an error response.
         """
         if error is None:
             self._rounds = self._method(self._gateway, self._call)

@@ -138,8 +138,8 @@ class ScanCall:
         gateway.node.submit(requests, self)
 
     def _restart(self, error: RaftCacheError | None) -> None:
-        """Begins the page again now that the shard map shows a split, or responds with the `error` that has ended the
-        wait for that.
+        """Reads the scan's current page again after it has waited for this node's shard map to show a split. If waiting
+        has failed with `error`, or the scan cannot start, the client gets an error response.
         """
         if error is None:
             try:

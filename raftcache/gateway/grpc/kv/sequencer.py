@@ -37,7 +37,7 @@ _SESSION_WRITE: Final = 2
 
 
 class _BoundWrites:
-    """The concurrent writes on one slot that were all sent to one shard by name."""
+    """Concurrent writes on one slot that are addressed to a fixed shard, and not to whichever shard owns the slot."""
 
     __slots__ = ("is_refused", "requests", "shard")
 
@@ -120,8 +120,8 @@ class SlotSequencer:
         return is_final
 
     def _release_next(self, slot: Slot, queue: _SlotQueue) -> None:
-        """Makes the next requests on `slot` ready, now that none is in flight. Writes that a closed shard has refused
-        come before those that wait.
+        """Moves the next requests on `slot` from `queue` to the list of requests to submit to the node. It is called
+        when the slot has no request in flight. Writes that were refused because of a split go first.
         """
         refused = [] if queue.bound is None else [_new_attempt(each) for each in queue.bound.requests.values()]
         queue.waiting.extendleft(reversed(refused))
@@ -136,7 +136,9 @@ class SlotSequencer:
             self._join(queue, queue.waiting.popleft())
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
-        """Makes `request` ready, to run concurrently with the requests of its kind that `queue` has in flight."""
+        """Adds `request` to the list of requests to submit to the node, without waiting for the requests in flight on
+        its slot, which `queue` tracks. Concurrent writes are marked so that the node does not reorder them by a retry.
+        """
         if queue.kind != _READ:
             first = queue.unordered_write
             if first is not None:
@@ -170,7 +172,9 @@ def _kind_of(request: Request) -> int:
 
 
 def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
-    """Forbids the node to retry `write`. If `bound` is given, the write joins those writes and goes to their shard."""
+    """Forbids the node to retry `write`. If `bound` is given, it also adds the write to `bound` and addresses it to
+    `bound.shard`.
+    """
     write.ordered = True
     if bound is not None:
         write.shard = bound.shard

@@ -95,8 +95,10 @@ class DatabaseChange:
         return changed
 
     def _find_shards(self) -> None:
-        """Marks all shards that may hold keys of the changed databases as unconfirmed. Raises: `Unavailable` if this
-        node knows no shards.
+        """Stores the set of shards that must confirm the change of the Redis databases before the client gets `OK`.
+        These are all shards that may hold keys of the changed databases.
+
+        Raises: `Unavailable` if this node knows no shards.
         """
         gateway = self._env.gateway
         self._unconfirmed = {shard for number in self._numbers for shard in shards_of_namespace(gateway, number)}

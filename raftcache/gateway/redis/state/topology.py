@@ -109,7 +109,9 @@ class RedisTopology:
         return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
 
     def is_outdated(self) -> bool:
-        """Returns whether no poll has ended since this node learnt of the shards that now own the slots."""
+        """Returns whether this node's table of slot owners has changed since it last finished polling all nodes for the
+        Redis Cluster topology.
+        """
         return self._slot_owners is not self._env.gateway.routes.slot_owners()
 
     def is_partial(self) -> bool:

@@ -95,8 +95,8 @@ class ImportRecords(SplitOperation):
         return True
 
     def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
-        """Writes the records to `table` if this is the next command from the parent's leader. If it is the last one
-        again, only its result is repeated.
+        """Writes the records to `table` if this is the next command in the sequence from the parent shard's leader. A
+        duplicate of the previous command writes nothing and gets the same result. Any other command gets a `Failure`.
         """
         is_next = self.number == ownership.import_number + 1
         in_sequence = is_next or self.number == ownership.import_number
@@ -150,7 +150,8 @@ class ImportRecords(SplitOperation):
 class CloseShard(SplitOperation):
     """The command that decides a split: the shard stops serving for good, and its two children take over its slots.
 
-    Result: a `WriteResult`, which fails if the split was aborted, or if another command has come in between.
+    Result: a `WriteResult`. It fails if the split was aborted, or if this is not the first command after the log index
+    `after`, at which the children were compared with the shard.
     """
 
     split: ShardId
@@ -241,7 +242,9 @@ class OpenShard(SplitOperation):
     """The parent's usage and counters for each namespace of `allocation`, in the same order."""
 
     def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
-        """Gives a shard that is still filling its slots, and the parent's revision, time, namespaces and counters."""
+        """Opens a split's new shard: gives it its slots, and the parent shard's revision, time, namespaces and
+        counters. A shard that was opened before is left unchanged.
+        """
         if ownership.phase is ShardPhase.FILLING:
             ownership.phase, ownership.ranges, ownership.parent = ShardPhase.OPEN, (self.slots,), self.parent
             ownership.first_revision = table.revision = table.compacted_revision = self.revision
@@ -273,9 +276,11 @@ class OpenShard(SplitOperation):
                 stats.evictions, stats.expirations = totals.evictions, totals.expirations
 
     def _part_of_share(self, share: int, *, held: int, parent_held: int) -> int:
-        """Returns the new shard's part of the parent's quota `share`, in bytes or in keys: what it holds (`held`) of
-        all that the parent held, and a part of the unused quota in proportion to its slots. The parts of the two
-        children add up to at most `share`.
+        """Returns the new shard's part of the parent shard's quota `share`, in bytes or in keys. `held` is the new
+        shard's usage, and `parent_held` is the parent's.
+
+        The new shard gets `held`, plus unused quota in proportion to its slots. If the parent was over its quota,
+        `share` is divided in proportion to usage. An unlimited share stays unlimited.
         """
         if share == UNLIMITED:
             return share
