@@ -8,12 +8,13 @@ import pytest
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.metadata import with_setting
 from raftcache.catalog.shard_change import ClosedShard, Split
-from raftcache.errors import SessionExpired, WrongShard
+from raftcache.errors import OutcomeUnknown, SessionExpired, WrongShard
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA
 from raftcache.shard.settings import EngineSettings
+from raftcache.shard.split import copy
 from raftcache.shard.split.copy import LAST_STEP_BATCHES
 from raftcache.statemachine.operations import (
     GetResult,
@@ -148,6 +149,80 @@ def test_slow_last_step_is_put_off() -> None:
     assert b"new" == nodes.value(LOW_KEY)
 
 
+def test_last_step_gets_more_time_if_a_child_is_always_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The split ends although each response of a child takes longer than writes may wait at first."""
+    monkeypatch.setattr(copy, "PAUSE_AGAIN_NS", 0)
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_last_copy)
+    for _ in range(copy.SHORT_PAUSES + 3):
+        nodes.tick(2 * copy.PAUSE_NS // nodes.settings.tick_ns)
+        release(nodes, for_good=False)
+    assert JobState.DONE is nodes.job(job).state
+
+
+def test_large_write_in_flight_is_copied_before_the_checksums_are_compared() -> None:
+    """The last step takes several batches if a write that was in the log before the pause changes many records."""
+    nodes = SplitCluster(split_batch_bytes=4096)
+    nodes.ask(nodes[2], PutMany([LOW_KEY, HIGH_KEY], [b"old"] * 2), shard=SHARD)
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    responses: list[Callable[[], None]] = []
+    for call in nodes.held:
+        call.on_reply = lambda outcome, deliver=call.on_reply: responses.append(lambda: deliver(outcome))
+    release(nodes)
+    write = nodes.ask(nodes[2], PutMany([b"k%d" % number for number in range(50)], [b"v"] * 50), shard=SHARD, run=False)
+    while nodes[2].scheduler.step():
+        pass
+    assert not write.request.replied
+    for respond in responses:
+        respond()
+    assert JobState.DONE is nodes.end_of(job).state
+    assert 52 == nodes.machine(LOWER).record_count + nodes.machine(UPPER).record_count
+
+
+@pytest.mark.parametrize("step", [is_copy, is_open])
+def test_command_for_a_child_is_repeated_until_it_succeeds(step: Callable[[Operation], bool]) -> None:
+    """While the commands for one child get lost, the split is neither recorded as done nor begun again."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, step)
+    unlucky = nodes.held[0].target
+    for _ in range(4):
+        for call in [call for call in nodes.held if call.target == unlucky]:
+            nodes.held.remove(call)
+            call.answer(OutcomeUnknown("the connection broke"))
+        release(nodes, for_good=False)
+        nodes.tick()
+    assert nodes.job(job).is_open
+    release(nodes)
+    ended = nodes.end_of(job, ticks=10)
+    assert (JobState.DONE, 0) == (ended.state, ended.retries)
+    assert [b"old", b"old"] == [nodes.value(key) for key in (LOW_KEY, HIGH_KEY)]
+
+
+def test_child_that_takes_no_records_ends_the_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A copy that makes no progress is aborted although all nodes are up. Requests for its children are refused."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    kept = nodes.ask(nodes.lead(LOWER), Scan(b""), shard=LOWER)
+    monkeypatch.setattr(copy, "STALL_NS", nodes.settings.tick_ns)
+    nodes.until(lambda: kept.request.replied, "the attempt to end", 10)
+    assert (1, WrongShard) == (nodes.job(job).retries, type(kept.result))
+
+
+def test_children_open_on_full_disks() -> None:
+    """The slots of a closed shard can be read again although the nodes refuse even deletes."""
+    nodes = loaded()
+    nodes.begin_split()
+    hold(nodes, is_open)
+    for node in nodes:
+        node.engine.space_guard.write_refusal, node.engine.space_guard.refuses_deletes = "the disk is full", True
+    release(nodes)
+    assert [GetResult] * 2 == [type(nodes.get(nodes[1], key).result) for key in (LOW_KEY, HIGH_KEY)]
+
+
 def test_closed_parent_answers_retries_and_proves_the_others_had_no_effect() -> None:
     """A write in a session of the parent gets its saved reply, or `WrongShard`. Once the parent is gone, its session
     has expired.
@@ -180,25 +255,25 @@ def test_write_in_a_session_of_an_unknown_shard_waits_for_the_metadata() -> None
     join(nodes, nodes.add(), nodes[1])
     set_setting(nodes, "balance", "off")
     set_setting(nodes, "split.retention", "1s")
-    nodes.value(HIGH_KEY, nodes[4])  # Now it knows the parent's leader, and would forward the write there at once.
+    nodes.value(LOW_KEY, nodes[4])  # Now it knows the parent's leader, and would forward the write there at once.
     nodes.isolate(nodes[4])
     nodes.begin_split()
     nodes.until(lambda: SHARD not in nodes[2].engine.metadata.shards, "the parent to be split and removed")
-    opened = nodes.ask(nodes[1], OpenSession(), shard=UPPER).result
+    opened = nodes.ask(nodes[1], OpenSession(), shard=LOWER).result
     assert isinstance(opened, SessionResult)
-    assert UPPER not in nodes[4].engine.metadata.shards
+    assert LOWER not in nodes[4].engine.metadata.shards
     nodes.hold_calls = lambda call: call.kind in (PULL_METADATA.number, PUSH_METADATA.number)
     nodes.heal()
-    known = nodes.ask(nodes[4], Put(HIGH_KEY, b"new"), stamp=SessionStamp(opened.session, 1, 1))
-    foreign = nodes.ask(nodes[4], Put(HIGH_KEY, b"no"), stamp=SessionStamp(opened.session + 50, 1, 1))
+    known = nodes.ask(nodes[4], Put(LOW_KEY, b"new"), stamp=SessionStamp(opened.session, 1, 1))
+    foreign = nodes.ask(nodes[4], Put(LOW_KEY, b"no"), stamp=SessionStamp(opened.session + 50, 1, 1))
     nodes.tick(2)
-    assert UPPER not in nodes[4].engine.metadata.shards
+    assert LOWER not in nodes[4].engine.metadata.shards
     nodes.hold_calls = lambda call: False
     for call in nodes.held:
         nodes.let_go(call)
     nodes.until(lambda: known.request.replied and foreign.request.replied, "both replies")
     assert isinstance(foreign.result, SessionExpired)
-    assert b"new" == nodes.value(HIGH_KEY), known.result
+    assert b"new" == nodes.value(LOW_KEY), known.result
 
 
 def test_dead_node_ends_the_attempt_as_soon_as_it_is_to_be_healed() -> None:
