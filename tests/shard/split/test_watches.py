@@ -3,7 +3,8 @@
 import pytest
 
 from raftcache.catalog.metadata import with_setting
-from raftcache.shard.rpc.messages import FETCH_HISTORY, PULL_METADATA, PUSH_METADATA, SHARD_CLOSED
+from raftcache.shard.routing.forwarding import decode_requests
+from raftcache.shard.rpc.messages import FETCH_HISTORY, FORWARD, PULL_METADATA, PUSH_METADATA, SHARD_CLOSED
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Lock, ObserveLock, RevokeLease
 from tests.framework.nodes.cluster import SHARD, InProcessNode, join
@@ -117,6 +118,38 @@ def test_parent_that_does_not_respond_is_not_compacted() -> None:
     assert [b"1"] == seen(resumed(nodes[WITHOUT_REPLICA], stream))
 
 
+def test_trimmed_history_of_the_parent_is_compacted() -> None:
+    """A watcher is told if the closed shard no longer has its next changes, and does not skip them."""
+    nodes = SplitCluster()
+    position = watching(nodes[LEADER]).last.position
+    write(nodes, b"1")
+    nodes.split()
+    for node in nodes:
+        node.engine.watches.histories.running(SHARD).drop_oldest()
+    assert "COMPACTED" == watching(nodes[FOLLOWER], position=position).last.error.reason
+
+
+@pytest.mark.long
+def test_split_does_not_start_a_watcher_that_waits_for_another_shard() -> None:
+    """A new watcher gets no event before it has the revisions of all shards, and then gets each once."""
+    nodes = cluster()
+    nodes.split()
+    node, position = nodes[WITHOUT_REPLICA], watching(nodes[LEADER]).last.position
+    nodes.hold_calls = lambda call: (
+        call.origin is node and call.kind == FORWARD.number and decode_requests(call.payload, 0)[0] == LOWER
+    )
+    job = nodes.begin_split(UPPER, 12_000)
+    nodes.until(lambda: any(UPPER in each.engine.splitter.copies for each in nodes), "the split to begin")
+    stream = Stream(node).watch(position=position)
+    nodes.end_of(job)
+    write(nodes, b"1")
+    assert [] == stream.read()
+    nodes.hold_calls = lambda call: False
+    for call in nodes.held:
+        nodes.let_go(call)
+    assert [b"1"] == seen(stream)
+
+
 def split_unnoticed(nodes: SplitCluster, node: InProcessNode) -> None:
     """Splits the shard while `node` hears neither of the closing nor of the metadata that records it."""
     news = (SHARD_CLOSED.number, PUSH_METADATA.number, PULL_METADATA.number)
@@ -131,6 +164,7 @@ def test_watcher_starts_on_a_node_that_has_not_heard_of_the_split() -> None:
     nodes = cluster()
     split_unnoticed(nodes, nodes[WITHOUT_REPLICA])
     write(nodes, b"1")
+    nodes.put(nodes[LEADER], HIGH_KEY, b"gives the children different revisions")
     position = watching(nodes[LEADER]).last.position
     write(nodes, b"2")
     from_now, from_position = Stream(nodes[WITHOUT_REPLICA]).watch(), Stream(nodes[WITHOUT_REPLICA])
