@@ -1,4 +1,4 @@
-"""Shards follow the cluster's replica count: the pure functions, without Raft."""
+"""Shards follow the cluster's replica count: the pure functions, without running nodes."""
 
 from collections import Counter
 from dataclasses import replace
@@ -7,15 +7,18 @@ import pytest
 
 from raftcache.catalog.changes.job_steps import WAITS_FOR_MOVE_SLOT, NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job, replica_count_job
-from raftcache.catalog.changes.replica_count import planned_replicas
+from raftcache.catalog.changes.replica_count import next_step, planned_replicas
 from raftcache.catalog.changes.split import with_split_finished
+from raftcache.catalog.changes.steps import ReconfigureStep, WaitStep
 from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplicaChangeSpec, ReplicaCountSpec, SplitSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_node, with_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId, Slot
 from raftcache.node.admin.failure_domains import replica_count_findings
+from raftcache.raft.messages import Configuration
 from tests.framework.nodes.metadata import ONE, A, D, E, cluster, submit
+from tests.framework.raft.single_replica import TIMEOUT, Solo
 
 THREE, FIVE = ReplicaCountSpec(3), ReplicaCountSpec(5)
 
@@ -155,6 +158,14 @@ def test_a_replica_added_by_hand_stays_until_the_count_is_set() -> None:
     assert {3} == sizes(settled(submit(metadata, THREE)))
 
 
+def test_a_job_that_adds_missing_voters_removes_none() -> None:
+    """The cluster's own job lets one shard grow, and leaves another the replica that was added by hand."""
+    metadata = carried_out(step(submit(cluster(), ReplicaChangeSpec(ONE, "add", D))))
+    short = metadata.shards[ShardId(2)]
+    metadata = replace(metadata, jobs={}).with_shard(replace(short, replicas=short.replicas[:1]))
+    assert [3, 4, 3] == [len(shard.replicas) for shard in settled(metadata).shards.values()]
+
+
 def test_dead_voters_are_removed_first() -> None:
     """Shards with two of five voters down keep the three live ones."""
     metadata = settled(submit(zoned("aaaaa", replicas=5), THREE), A, D)
@@ -217,3 +228,25 @@ def test_a_decommission_counts_the_voters_that_are_being_added() -> None:
         submit(step(submit(cluster(), FIVE)), DecommissionSpec((A,)))
     metadata = settled(submit(step(submit(cluster(empty=3), FIVE)), DecommissionSpec((D,))))
     assert ({5}, [], False) == (sizes(metadata), metadata.open_jobs(), D in metadata.nodes)
+
+
+@pytest.mark.parametrize(
+    ("members", "change", "silent"),
+    [
+        (Configuration(voters=(1, 2, 3), learners=(4, 5)), ReplicaCountChange(incoming=(4, 5), id=1), 5),
+        (Configuration(voters=(1, 2, 3, 4, 5)), ReplicaCountChange(outgoing=(4, 5), id=1), 3),
+    ],
+    ids=["more", "fewer"],
+)
+def test_the_leader_waits_for_each_future_voter(
+    members: Configuration, change: ReplicaCountChange, silent: int
+) -> None:
+    """The voters do not change while one replica of the new configuration is silent, although a majority responds."""
+    leader = Solo(configuration=members)
+    leader.lead()
+    for _ in range(2 * TIMEOUT):
+        leader.tick()
+        leader.acknowledge(*{2, 3, 4, 5} - {silent})
+    assert isinstance(next_step(change, ONE, leader.raft, lag_entries_max=10), WaitStep)
+    leader.acknowledge(silent)
+    assert isinstance(next_step(change, ONE, leader.raft, lag_entries_max=10), ReconfigureStep)

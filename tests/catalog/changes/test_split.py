@@ -10,7 +10,8 @@ import pytest
 from raftcache.catalog.changes.disk_space import SpaceUsage
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job, submit_job
-from raftcache.catalog.changes.split import RETRIES_MAX, with_split_aborted, with_split_finished
+from raftcache.catalog.changes.split import RETRIES_MAX, new_shard_step, with_split_aborted, with_split_finished
+from raftcache.catalog.changes.steps import UpdateMetadataStep, WaitStep
 from raftcache.catalog.jobs import (
     OPERATOR,
     DecommissionSpec,
@@ -24,6 +25,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_me
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import SHARD_ID_MAX, ClusterId, NodeId, ShardId, Slot
+from tests.framework.raft.single_replica import Solo
 
 PARENT, JOB = ShardId(1), 1
 SPLIT = SplitSpec(PARENT, Slot(100))
@@ -114,6 +116,23 @@ def test_lost_node_ends_the_attempt_through_the_leader() -> None:
     marked = step(running, down=3, gone={3})
     assert (True, running.shards.keys()) == (split_of(marked).cancelled, marked.shards.keys())
     assert JobState.QUEUED is abort(marked).jobs[JOB].state
+
+
+def test_lost_node_of_a_child_ends_the_attempt_too() -> None:
+    """The split is cancelled although the node that is gone has no replica of the parent."""
+    running = step(submit(cluster(joined=3, shards=2, zones="abcabc")))
+    assert None is running.shards[PARENT].on_node(NodeId(4))
+    assert split_of(step(running, down=4, gone={4})).cancelled
+
+
+def test_child_gets_voters_only_when_all_its_replicas_have_responded() -> None:
+    """A majority is not enough, because no node creates a replica that is listed as a voter."""
+    child, leader = step(submit(cluster())).shards[ShardId(2)], Solo()
+    leader.lead()
+    leader.acknowledge(2)
+    assert WaitStep("replica 3 to start") == new_shard_step(child, leader.raft)
+    leader.acknowledge(3)
+    assert isinstance(new_shard_step(child, leader.raft), UpdateMetadataStep)
 
 
 def test_job_begins_again_a_limited_number_of_times() -> None:
