@@ -1,11 +1,18 @@
 """Which shard supplies a slot when a recovery finds a split shard and its children."""
 
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
 import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.shard_change import ClosedShard
+from raftcache.server.offline import unsafe_recovery
 from raftcache.server.offline.split_lineage import SlotClaims, infer_ownership
+from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
+from tests.framework.statemachine.shard import Shard
 
 LOW, HIGH, ALL = ((0, 100),), ((100, 16_384),), ((0, 16_384),)
 BEFORE = ClusterMetadata(1, 1, shards={1: ShardMetadata(1, ALL, ())}, next_shard=2)
@@ -39,6 +46,31 @@ def test_parent_supplies_only_what_no_open_child_has(
         assert child.ranges == claims.claim(child, is_complete=is_complete)
     slots = claims.claim(parent, is_complete=True)
     assert (supplied, outdated, ()) == (slots, claims.outdated(parent, slots), claims.unclaimed())
+
+
+@pytest.mark.parametrize(
+    ("missing", "knows_phase", "warns"), [("", True, False), ("its last entries", True, True), ("", False, True)]
+)
+def test_child_that_only_seems_to_be_filling_is_reported_as_lost(
+    missing: str, knows_phase: bool, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A survivor that lags or is damaged does not prove that the child never opened. The parent supplies its slots only."""
+    rebuilt = {}
+    for ownership, finding in [
+        (CLOSED, RecoveredShard(1, {}, "")),
+        (FILLING_CHILD, RecoveredShard(2, {}, missing, knows_phase=knows_phase)),
+        (OPEN_CHILD, RecoveredShard(3, {}, "")),
+    ]:
+        ownership.store(records := Shard().records)
+        rebuilt[finding.shard] = nullcontext((finding, records))
+    survivor = Mock(notes=[], metadata=BEFORE, replicas=lambda _: [Mock(shard=shard) for shard in rebuilt])
+    monkeypatch.setattr(unsafe_recovery, "StoppedNode", lambda *_: survivor)
+    monkeypatch.setattr(unsafe_recovery, "_rebuild_shard", lambda shard, *_: rebuilt[shard])
+    monkeypatch.setattr(UnsafeRecovery, "_read_catalog", lambda _: [])
+    recovery = UnsafeRecovery([str(tmp_path)], ExitStack())
+    findings = recovery.assess_shards()
+    assert warns == ("writes to the slots 0-99" in findings[0].missing)
+    assert [LOW, HIGH] == [SlotOwnership.load(records).ranges for records in recovery.rebuild_states(findings)]
 
 
 def test_state_that_has_lost_its_slots_hides_no_other_shard() -> None:
