@@ -158,7 +158,9 @@ class Router:
                 )
             request.retry_until_ns = give_up_ns
             pending.add(request, sink)
-            if len(pending) > requests_max or pending.bytes > bytes_max or pending.closed:
+            is_over_limit = len(pending) > requests_max or pending.bytes > bytes_max
+            # The requests in flight may be waiting for a split, which has only a few commands in flight itself.
+            if (is_over_limit and not isinstance(operation, SplitOperation)) or pending.closed:
                 pending.reply(request, self._admission_error())
             elif behind and operation.feature_level() > feature_level and request.response_budget is None:
                 # A forwarding node has checked this already, and may have heard of a new feature level first.

@@ -135,6 +135,17 @@ def test_requests_wait_for_the_children_and_need_no_tick(step: Callable[[Operati
     assert all(isinstance(read.result, GetResult) and read.result.entry for read in reads)
 
 
+def test_waiting_requests_cannot_keep_the_children_from_opening() -> None:
+    """The commands of a split pass although the writes that wait for it have used up the node's limit on requests."""
+    nodes = loaded(in_flight_requests_max=8)
+    nodes.begin_split()
+    hold(nodes, is_open)
+    child, key = (UPPER, HIGH_KEY) if nodes.machine(LOWER).is_open else (LOWER, LOW_KEY)
+    writes = [nodes.put(nodes.lead(child), key) for _ in range(8)]
+    release(nodes)
+    assert {WriteResult} == {type(write.result) for write in writes}
+
+
 def test_slow_last_step_is_put_off() -> None:
     """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
     nodes = loaded()
