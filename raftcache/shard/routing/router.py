@@ -270,7 +270,7 @@ class Router:
             self._park(shard, waiting, now_ns)
         elif replica is not None and leads:
             if replica.machine is not None and replica.machine.table.is_filling:
-                waiting = self._keep_until_open(shard, waiting)
+                waiting = self._keep_until_open(shard, waiting, now_ns)
             replica.enqueue(self._refuse_if_full(replica, waiting))
             self._ready_queue.add(replica)
         elif waiting:
@@ -295,16 +295,20 @@ class Router:
                 unknown = "whether an earlier attempt of this command was applied is unknown"
                 self._pending.reply(request, SessionExpired(f"{gone} with its sessions; {unknown}"), shard)
 
-    def _keep_until_open(self, shard: ShardId, waiting: list[Request]) -> list[Request]:
+    def _keep_until_open(self, shard: ShardId, waiting: list[Request], now_ns: int) -> list[Request]:
         """Holds back the `waiting` requests until `shard`, which a split is creating, begins to serve its slots. The
         split's own commands are not held back, and are returned for the caller to route.
+
+        A request waits no longer than it would for a leader, because any client can name such a shard in a session id.
         """
         passing = []
         for request in waiting:
             if isinstance(request.operation, SplitOperation):
                 passing.append(request)
-            else:
+            elif request.retry_until_ns > now_ns:
                 self._awaiting_open.setdefault(shard, []).append(request)
+            else:
+                self._pending.refuse(request, Unavailable(f"shard {shard} is new, and does not serve yet"), shard)
         return passing
 
     def on_opened(self, shard: ShardId) -> None:

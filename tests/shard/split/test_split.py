@@ -8,7 +8,7 @@ import pytest
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.metadata import with_setting
 from raftcache.catalog.shard_change import ClosedShard, Split
-from raftcache.errors import OutcomeUnknown, SessionExpired, WrongShard
+from raftcache.errors import OutcomeUnknown, SessionExpired, Unavailable, WrongShard
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
@@ -144,6 +144,16 @@ def test_waiting_requests_cannot_keep_the_children_from_opening() -> None:
     writes = [nodes.put(nodes.lead(child), key) for _ in range(8)]
     release(nodes)
     assert {WriteResult} == {type(write.result) for write in writes}
+
+
+def test_request_waits_for_a_filling_shard_no_longer_than_for_a_leader() -> None:
+    """A write whose session id names a filling shard is refused after the leader timeout, and not at its deadline."""
+    nodes = loaded()
+    nodes.begin_split()
+    hold(nodes, is_copy)
+    forged = nodes.put(nodes.lead(LOWER), LOW_KEY, stamp=SessionStamp(LOWER, 1, 1))
+    nodes.tick(nodes.settings.leader_timeout_ns // nodes.settings.tick_ns + 1)
+    assert isinstance(forged.result, Unavailable)
 
 
 def test_slow_last_step_is_put_off() -> None:
