@@ -24,13 +24,16 @@ class CopiedRecords:
 class CopyBatch:
     """One step of a split's copy: some records of the shard, divided between its two children by their slots."""
 
-    def __init__(self, table: KeyTable, tracker: CopyTracker, at: Slot) -> None:
-        """Creates an empty batch for copying `table`. `at` is the first slot of the second child."""
+    def __init__(self, table: KeyTable, tracker: CopyTracker, at: Slot, bytes_max: int = 1 << 40) -> None:
+        """Creates an empty batch for copying `table`. `at` is the first slot of the second child. No call adds
+        more than a cost of `bytes_max` (see `CopyTracker`) and one record.
+        """
         self.parts = (CopiedRecords([], []), CopiedRecords([], []))
         """The records for the first and for the second child."""
         self._table = table
         self._tracker = tracker
         self._at = at
+        self._bytes_max = bytes_max
 
     def add_changed(self, bytes_max: int) -> int:
         """Adds records that have changed since they were copied, up to a cost of about `bytes_max` (see `CopyTracker`).
@@ -39,7 +42,7 @@ class CopyBatch:
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         before = self._tracker.changed_bytes
-        for record_key in self._tracker.take_changed(bytes_max):
+        for record_key in self._tracker.take_changed(min(bytes_max, self._bytes_max)):
             self._add(record_key, self._table.records.get(record_key) or b"")
         return before - self._tracker.changed_bytes
 
@@ -49,7 +52,7 @@ class CopyBatch:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        end = table_end(TABLE_DATA)
+        end, bytes_max = table_end(TABLE_DATA), min(bytes_max, self._bytes_max)
         count = size = 0
         for record_key, record in self._table.records.scan(self._tracker.cursor, end):
             if size + count * RECORD_COST_BYTES >= bytes_max:

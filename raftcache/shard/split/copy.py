@@ -100,6 +100,8 @@ class ShardCopy:
         self._clock = context.env.clock
         self._machine = machine
         self._batch_bytes = context.env.settings.split_batch_bytes
+        self._command_bytes_max = max(context.env.settings.entry_bytes_max, context.env.settings.append_bytes_max)
+        """The cost at which any batch ends. A frame between nodes has room for this much and the largest record."""
         self._term = replica.raft.term
         self._tracker = CopyTracker()
         self._gate = SplitGate(replica.raft, self._tracker)
@@ -214,7 +216,7 @@ class ShardCopy:
         instead pauses the shard's writes for the final step of the copy.
         """
         tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
-        batch = CopyBatch(self._machine.table, tracker, self.split.at)
+        batch = CopyBatch(self._machine.table, tracker, self.split.at, self._command_bytes_max)
         if not tracker.has_passed_all:
             # Changed records are best left for the end, because they may change again.
             if not self._due_bytes and 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
@@ -259,7 +261,7 @@ class ShardCopy:
             close = CloseShard(self.split.first_child, self.split.at, applied)
             self._context.proposals.propose(self.replica.shard, close, self._on_close_ended)
             return
-        batch = CopyBatch(self._machine.table, self._tracker, self.split.at)
+        batch = CopyBatch(self._machine.table, self._tracker, self.split.at, self._command_bytes_max)
         batch.add_changed(2 * LAST_STEP_BATCHES * self._batch_bytes)
         self._send_batch(batch, compare=not self._tracker.changed)
 

@@ -156,6 +156,27 @@ def test_request_waits_for_a_filling_shard_no_longer_than_for_a_leader() -> None
     assert isinstance(forged.result, Unavailable)
 
 
+def test_batches_keep_to_the_size_of_a_log_entry() -> None:
+    """No command of the copy exceeds `raft.entry_bytes_max` by more than one record, so each fits into a frame."""
+    nodes = loaded(0, entry_bytes_max=8_000, append_bytes_max=8_000)
+    keys = [b"{%b}%d" % (key, number) for key in (LOW_KEY, HIGH_KEY) for number in range(4)]
+    write, sizes = PutMany(keys, [bytes(5_000)] * len(keys)), []
+
+    def note_size(operation: Operation) -> bool:
+        if isinstance(operation, ImportRecords):
+            sizes.append(sum(map(len, operation.records)))
+        return is_last_copy(operation)
+
+    nodes.ask(nodes[2], write, shard=SHARD)
+    nodes.begin_split()
+    hold(nodes, note_size)
+    nodes.ask(nodes[2], write, shard=SHARD)
+    nodes.tick(2)
+    release(nodes, for_good=False)
+    hold(nodes, note_size)
+    assert max(sizes) < 13_000
+
+
 def test_slow_last_step_is_put_off() -> None:
     """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
     nodes = loaded()
