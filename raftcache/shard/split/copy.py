@@ -114,6 +114,8 @@ class ShardCopy:
         self._last_error = ""
         self._progress_ns = self._clock.monotonic_ns()
         """When the current batch was sent or, between two batches, when the last one was confirmed."""
+        self._bytes_per_second = 0
+        """The value of the setting `jobs.bytes-per-second` from which `_paced_until_ns` was computed."""
         self._paced_until_ns = 0
         """The time before which the setting `jobs.bytes-per-second` lets the pass in key order send nothing."""
         self._due_bytes = 0
@@ -217,6 +219,8 @@ class ShardCopy:
         """
         tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
         batch = CopyBatch(self._machine.table, tracker, self.split.at, self._command_bytes_max)
+        if (rate := self._context.registry.metadata.settings.jobs_bytes_per_second) != self._bytes_per_second:
+            self._bytes_per_second, self._paced_until_ns = rate, 0
         if not tracker.has_passed_all:
             # Changed records are best left for the end, because they may change again.
             if not self._due_bytes and 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
@@ -242,7 +246,7 @@ class ShardCopy:
         self.copied_records += count
         if self._due_bytes:
             self._due_bytes = max(0, self._due_bytes - size - count * RECORD_COST_BYTES)
-        elif rate := self._context.registry.metadata.settings.jobs_bytes_per_second:
+        elif rate := self._bytes_per_second:
             # A paced copy is resumed only at a tick, so it may make up for one.
             since_ns = max(self._paced_until_ns, now_ns - self._context.env.settings.tick_ns)
             self._paced_until_ns = since_ns + size * NS_PER_SECOND // rate

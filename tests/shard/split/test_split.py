@@ -177,6 +177,17 @@ def test_batches_keep_to_the_size_of_a_log_entry() -> None:
     assert max(sizes) < 13_000
 
 
+def test_new_rate_limit_takes_effect_at_once() -> None:
+    """A copy does not sit out the wait that an earlier, lower `jobs.bytes-per-second` has asked for."""
+    nodes = loaded(split_batch_bytes=16 << 10)
+    set_setting(nodes, "jobs.bytes-per-second", "1")
+    job = nodes.begin_split()
+    hold(nodes, is_copy)
+    release(nodes)
+    set_setting(nodes, "jobs.bytes-per-second", "0")
+    assert JobState.DONE is nodes.end_of(job, ticks=5).state
+
+
 def test_slow_last_step_is_put_off() -> None:
     """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
     nodes = loaded()
