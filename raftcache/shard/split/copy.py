@@ -45,8 +45,11 @@ SLOW_WRITES_BATCHES: Final = 256
 """Writes are slowed at the latest when the changed records fill this many batches. Their keys then take some 20 MB."""
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
 """The split is aborted when the changed records fill this many batches, as they may while a child does not respond."""
-SLOWING_NS_MAX: Final = 100 * MS
-"""Writes are no longer slowed once a batch has been in flight for this long. A tick may pass before that is noticed."""
+SLOWING_NS_MIN: Final = 100 * MS
+SLOWING_NS_MAX: Final = 1_000 * MS
+"""Writes are no longer slowed once a batch has been in flight for twice as long as the one before, but within these
+bounds. A tick may pass before that is noticed.
+"""
 PAUSE_NS: Final = 100 * MS
 """How long writes wait for the last step before it is put off. A tick may pass before that is noticed."""
 SHORT_PAUSES: Final = 3
@@ -114,6 +117,8 @@ class ShardCopy:
         self._last_error = ""
         self._progress_ns = self._clock.monotonic_ns()
         """When the current batch was sent or, between two batches, when the last one was confirmed."""
+        self._last_batch_ns = 0
+        """How long the children took to confirm the last batch."""
         self._bytes_per_second = 0
         """The value of the setting `jobs.bytes-per-second` from which `_paced_until_ns` was computed."""
         self._paced_until_ns = 0
@@ -183,7 +188,7 @@ class ShardCopy:
         if self._tracker.changed_bytes > ABORT_BATCHES * self._batch_bytes or (is_waiting and waited_ns > STALL_NS):
             self.fail(SplitFailure(f"it waited in vain for {self.waits_for()}"))
             return
-        if waited_ns > SLOWING_NS_MAX:
+        if waited_ns > min(SLOWING_NS_MAX, max(SLOWING_NS_MIN, 2 * self._last_batch_ns)):
             self._gate.changed_bytes_max = 0
         again, self._to_resend = self._to_resend, []
         for child in again:
@@ -329,6 +334,8 @@ class ShardCopy:
             self._to_resend.append(child)
         elif isinstance(outcome, WriteResult) and outcome.succeeded:
             del self._unconfirmed[child]
+            if not self._unconfirmed:
+                self._last_batch_ns = self._clock.monotonic_ns() - self._progress_ns
             self._last_error = ""
             self.advance()
         else:

@@ -188,6 +188,23 @@ def test_new_rate_limit_takes_effect_at_once() -> None:
     assert JobState.DONE is nodes.end_of(job, ticks=5).state
 
 
+def test_writes_are_slowed_for_slow_children_but_not_for_silent_ones() -> None:
+    """Writes that outrun the copy wait for a batch that takes as long as the last one, but not for much longer."""
+    nodes = loaded(0, split_batch_bytes=4 << 10)
+    nodes.begin_split()
+    hold(nodes, is_copy)
+    keys = [b"{%b}%d" % (key, number) for number in range(40) for key in (LOW_KEY, HIGH_KEY)]
+    nodes.ask(nodes[2], PutMany(keys[:20], keys[:20]), shard=SHARD)
+    nodes.tick(3)
+    release(nodes, for_good=False)
+    nodes.ask(nodes[2], PutMany(keys, keys), shard=SHARD)
+    write = nodes.put(nodes[2], LOW_KEY)
+    nodes.tick(4)
+    assert not write.request.replied
+    nodes.tick(4)
+    assert isinstance(write.result, WriteResult)
+
+
 def test_slow_last_step_is_put_off() -> None:
     """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
     nodes = loaded()
