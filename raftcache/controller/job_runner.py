@@ -38,8 +38,10 @@ SILENT_ELECTIONS: Final = 3
 finish.
 """
 
-LEAVING_RETENTION_MS: Final = 30_000
-"""How long a shard that was split is kept at most if it delays the removal of a node. Clients retry for less time."""
+SHORT_RETENTION_MS: Final = 30_000
+"""How long a shard that was split is kept at most if it delays the removal of a node, or takes space on a full one.
+Clients retry for less time.
+"""
 
 COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
 """The RPC that asks a draining node how many shards it still leads. The request is the id of the drain job."""
@@ -176,21 +178,23 @@ class JobRunner:
                 for node, since_ns in self._away_since_ns.items()
                 if now_ns - since_ns >= metadata.settings.heal_after_ms * MS
             },
-            retention_over=self._retention_over(metadata, now_ns),
+            retention_over=self._retention_over(metadata, full, now_ns),
             failing_voters=receivers.failing_voters,
         )
 
-    def _retention_over(self, metadata: ClusterMetadata, now_ns: int) -> set[ShardId]:
+    def _retention_over(self, metadata: ClusterMetadata, full: set[NodeId], now_ns: int) -> set[ShardId]:
         """Returns the shards that a split has closed, and that this leader has seen closed for the time of the setting
-        `split.retention`. No wall clock is used, so a wrong one cannot remove a shard early.
+        `split.retention`. No wall clock is used, so a wrong one cannot remove a shard early. `full` are the nodes
+        that refuse writes for lack of space.
         """
         before, self._closed_since_ns, over = self._closed_since_ns, {}, set()
         for shard in metadata.shards.values():
             if isinstance(shard.change, ClosedShard):
                 since_ns = self._closed_since_ns[shard.shard] = before.get(shard.shard, now_ns)
                 retention_ms = metadata.settings.split_retention_ms
-                if any(metadata.nodes[placed.node].state is NodeState.LEAVING for placed in shard.replicas):
-                    retention_ms = min(retention_ms, LEAVING_RETENTION_MS)
+                nodes = [placed.node for placed in shard.replicas]
+                if any(node in full or metadata.nodes[node].state is NodeState.LEAVING for node in nodes):
+                    retention_ms = min(retention_ms, SHORT_RETENTION_MS)
                 if now_ns - since_ns >= retention_ms * MS:
                     over.add(shard.shard)
         return over

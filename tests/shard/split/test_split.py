@@ -205,6 +205,17 @@ def test_writes_are_slowed_for_slow_children_but_not_for_silent_ones() -> None:
     assert isinstance(write.result, WriteResult)
 
 
+@pytest.mark.interpreted
+def test_full_node_does_not_keep_the_closed_parent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The parent is removed before `split.retention` is over if one of its nodes refuses writes for lack of space."""
+    monkeypatch.setattr("raftcache.controller.job_runner.SHORT_RETENTION_MS", 100)
+    nodes = loaded()
+    nodes.split()
+    for node in nodes:
+        node.disk_free = nodes.settings.disk_free_bytes_min // 3
+    nodes.until(lambda: not any(node.engine.local(SHARD) for node in nodes), "the parent to be deleted", 40)
+
+
 def test_slow_last_step_is_put_off() -> None:
     """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
     nodes = loaded()
