@@ -49,6 +49,10 @@ RECORDS_MIN: Final = 1_000
 """The fewest records that say more about where a shard's keys will be than the middle of its slots does."""
 SHARDS_PER_NODE_MAX: Final = 2
 """With this many shards for each node, a node that leads none causes no split. Something else keeps it from leading."""
+LOAD_SHARDS_PER_NODE_MAX: Final = 8
+"""With this many shards for each node, load causes no split. A hot spot that moves would otherwise add shards without
+end, and they cost throughput for good.
+"""
 LOOKAHEAD: Final = 4
 """The number of shards whose split points are asked for at once, in case the first ones cannot be divided."""
 
@@ -124,6 +128,8 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
         return plan
     shard, trigger, at = divisible[0]
     obstacle = _node_trouble(metadata, cluster) or _refusal(metadata, shard, at)
+    if trigger is SplitTrigger.LOAD and len(_data_shards(cluster)) >= LOAD_SHARDS_PER_NODE_MAX * len(cluster.nodes):
+        obstacle = f"there are {LOAD_SHARDS_PER_NODE_MAX} shards for each node already; `raftcache shard split --by load` still works"
     if shard.stopped:
         obstacle = "one of its replicas has stopped"
     if not obstacle and at is not None:

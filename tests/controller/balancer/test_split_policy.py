@@ -134,6 +134,15 @@ def with_hot_shard(loads: dict[int, int]) -> Cluster:
     return cluster
 
 
+def test_load_does_not_add_shards_without_end() -> None:
+    """With eight shards for each node, a hot shard is reported instead of being split."""
+    cluster = Cluster(shards=24)
+    cluster.loads = {0: 9_000, 1: 9_000}
+    cluster.nodes[cluster.metadata.shards[ShardId(1)].replicas[0].node] = {"cpu_percent": 90}
+    assert None is cluster.next_split()
+    assert "8 shards for each node" in cluster.plan.notices[0]
+
+
 def test_large_shards_are_split_where_their_bytes_halve() -> None:
     """The largest shard goes first, its job says why, and no other split begins before that one has ended."""
     cluster = too_large()
