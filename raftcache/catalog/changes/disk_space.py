@@ -196,7 +196,8 @@ def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage
     stuck = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)
-        if not any(
+        if shard.voters()
+        and not any(
             metadata.is_active(voter.node) and space.free_bytes.get(voter.node, 1) > 0 for voter in shard.voters()
         )
     ]

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.disk_space import SpaceUsage
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job, submit_job
 from raftcache.catalog.changes.split import RETRIES_MAX, new_shard_step, with_split_aborted, with_split_finished
@@ -169,7 +169,10 @@ def test_closed_shard_ends_its_queued_jobs_and_is_only_removed() -> None:
 
 def test_node_is_drained_while_new_shards_start() -> None:
     """New shards that have no voters yet do not make the cluster refuse a drain."""
-    assert 2 == len(submit(step(submit(cluster())), DrainSpec((NodeId(1),))).open_jobs())
+    starting = step(submit(cluster()))
+    draining = submit(starting, DrainSpec((NodeId(1),)))
+    check_disk_space(before=starting, after=draining, space=SpaceUsage())
+    assert 2 == len(draining.open_jobs())
 
 
 def test_shard_ids_never_outgrow_session_ids() -> None:
