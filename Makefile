@@ -163,7 +163,7 @@ endif
 # make jepsen MINUTES=10                     runs all workloads and faults that fit into the time
 # make jepsen MINUTES=1 WORKLOAD=register NEMESIS=kill-leader SEED=1234 NODES=5 GRPC_SERVER=http2
 # make jepsen MINUTES=1 BUG=no_dedup         adds a deliberate bug (tests/simulation/zoo.py), which must be found
-# make jepsen SPLITS=1                       splits shards beside every fault
+# make jepsen SPLITS=1                       splits shards beside every fault that allows it
 # WORKLOAD and NEMESIS may be lists with commas. Each run leaves a report in jepsen-style/runs/ (jepsen-style/README.md).
 NODES ?= 3
 

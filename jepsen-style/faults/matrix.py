@@ -54,6 +54,9 @@ def run_matrix(request: Request) -> int:
     started, deadline = time.monotonic(), time.monotonic() + request.minutes * 60
     lacking = doctor.missing()
     skipped = doctor.skipped(request.nodes, lacking)
+    if request.splits:
+        unfit = [name for name, each in NEMESES.items() if not each.splits]
+        skipped |= dict.fromkeys(unfit, "moves replicas by the ids of their shards: leave SPLITS=1 out")
     nemeses = [name for name in request.nemeses or [NONE, *NEMESES, CHAOS] if name not in skipped]
     for name in request.nemeses:
         if name in skipped:

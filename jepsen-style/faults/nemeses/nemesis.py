@@ -40,6 +40,8 @@ class Nemesis:
     nodes_min: int
     chaos: bool
     """Whether the fault may be combined with others in a `chaos` run."""
+    splits: bool
+    """Whether shards may be split meanwhile. A nemesis that moves the replicas of each shard by its id needs them to stay."""
     settings: Mapping[str, object]
     """Node settings that override those that the seed draws."""
     group: str
@@ -71,6 +73,7 @@ def nemesis(
     volume: str = "",
     nodes_min: int = 1,
     chaos: bool = True,
+    splits: bool = True,
     settings: Mapping[str, object] | None = None,
 ) -> Callable[[Fault], Fault]:
     """Returns a decorator that registers a fault function in `NEMESES`. The arguments become the fields of its
@@ -82,7 +85,9 @@ def nemesis(
         inject = contextlib.asynccontextmanager(fault)
         assert name not in NEMESES, name
         group = _GROUPS.get(fault.__module__.rpartition(".")[2], "network")
-        NEMESES[name] = Nemesis(name, about, inject, hold, needs, volume, nodes_min, chaos, settings or {}, group)
+        NEMESES[name] = Nemesis(
+            name, about, inject, hold, needs, volume, nodes_min, chaos, splits, settings or {}, group
+        )
         return fault
 
     return register
