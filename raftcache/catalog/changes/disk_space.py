@@ -14,6 +14,7 @@ from typing import Final
 from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, Job, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, format_shards
 from raftcache.catalog.placement import choose_node
+from raftcache.catalog.shard_change import ClosedShard
 from raftcache.config.quantities import MIB
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
@@ -182,6 +183,7 @@ def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMeta
     return [
         (shard, voter.node, successor)
         for shard in metadata.shards_on(spec.nodes)
+        if not isinstance(shard.change, ClosedShard)
         for voter in shard.voters()
         if voter.node in spec.nodes and (shard.change is None or shard.change.id != job.id)
     ]

@@ -30,7 +30,7 @@ from raftcache.catalog.jobs import (
 )
 from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata, format_shards, with_setting
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, Split
+from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
@@ -284,6 +284,8 @@ def _check_enough_hosts(metadata: ClusterMetadata) -> None:
     hosts = {node.host_key for node in metadata.nodes.values() if node.state is NodeState.ACTIVE}
     short_of_hosts = []
     for shard in metadata.shards.values():
+        if isinstance(shard.change, ClosedShard):
+            continue  # It is removed, not moved, and may have more replicas than the cluster's count.
         # A shard that is growing needs hosts for its new voters too.
         growing = isinstance(shard.change, ReplicaCountChange) and shard.change.arriving
         holders = [metadata.nodes[voter.node] for voter in (planned_replicas(shard) if growing else shard.voters())]

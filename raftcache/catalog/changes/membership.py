@@ -30,7 +30,7 @@ from raftcache.catalog.changes.steps import (
 )
 from raftcache.catalog.jobs import JobState, ReplicaChangeSpec
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, ReplicaMetadata, ShardMetadata, with_change
-from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
+from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
@@ -84,6 +84,8 @@ def with_replica_change(
         return with_change(metadata, shard, wanted)
     if under_way == structs.replace(wanted, id=under_way.id):
         return metadata
+    if isinstance(under_way, ClosedShard):
+        raise PreconditionFailed(f"shard {shard_id} {under_way.describe()}: change the replicas of those instead")
     way_out = ", or `remove` the new replica, which cancels it" if isinstance(under_way, ReplicaChange) else ""
     raise PreconditionFailed(
         f"shard {shard_id} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "

@@ -21,10 +21,17 @@ from raftcache.catalog.jobs import (
     ReplicaChangeSpec,
     SplitSpec,
 )
-from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_node, with_setting
+from raftcache.catalog.metadata import (
+    ClusterMetadata,
+    NodeMetadata,
+    ReplicaMetadata,
+    initial_metadata,
+    with_node,
+    with_setting,
+)
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import SHARD_ID_MAX, ClusterId, NodeId, ShardId, Slot
+from raftcache.ids import SHARD_ID_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from tests.framework.raft.single_replica import Solo
 
 PARENT, JOB = ShardId(1), 1
@@ -165,6 +172,27 @@ def test_closed_shard_ends_its_queued_jobs_and_is_only_removed() -> None:
     leaving = step(submit(with_setting(finish(running), "jobs.moves-max", "8"), DecommissionSpec((NodeId(1),))))
     assert isinstance(leaving.shards[PARENT].change, ClosedShard)
     assert {0, 2, 3} == set(step(leaving, retention_over={PARENT, 2}).shards)
+
+
+def test_closed_shard_needs_no_hosts_in_a_decommission() -> None:
+    """A closed shard that still has five replicas does not keep the cluster from shrinking to three nodes."""
+    metadata = finish(step(submit(cluster(joined=2))))
+    five = tuple(ReplicaMetadata(ReplicaId(100 + node), node, "voter") for node in metadata.nodes)
+    metadata = metadata.with_shard(replace(metadata.shards[PARENT], replicas=five))
+    assert 1 == len(submit(metadata, DecommissionSpec((NodeId(4), NodeId(5)))).open_jobs())
+
+
+def test_closed_shard_needs_no_space_in_a_decommission() -> None:
+    """A decommission is accepted although the closed shard would fit on no other node."""
+    before = finish(step(submit(cluster(joined=1))))
+    space = SpaceUsage(dict.fromkeys(before.nodes, 1 << 30), {PARENT: 1 << 30})
+    check_disk_space(before=before, after=submit(before, DecommissionSpec((NodeId(1),))), space=space)
+
+
+def test_move_of_a_closed_shard_is_referred_to_its_children() -> None:
+    """The refusal names the new shards, and does not tell the operator to wait."""
+    with pytest.raises(PreconditionFailed, match=r"shards 2 and 3.*those instead"):
+        submit(finish(step(submit(cluster(joined=1)))), ReplicaChangeSpec(PARENT, "move", NodeId(1), NodeId(4)))
 
 
 def test_node_is_drained_while_new_shards_start() -> None:
