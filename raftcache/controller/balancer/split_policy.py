@@ -117,8 +117,16 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
     receivers = _receivers(cluster)
     idle = _idle_nodes(cluster, seen, receivers)
     is_paused, resting = _pauses(metadata, now_ms)
-    candidates = [each for each in _candidates(cluster, seen, idle) if each[0].shard not in resting]
-    divisible = _divisible(metadata, candidates, seen, plan)
+    candidates = _candidates(cluster, seen, idle)
+    divisible = _divisible(metadata, [each for each in candidates if each[0].shard not in resting], seen, plan)
+    held_back = [each for each in candidates if each[0].shard in resting]
+    held_back += [(each[0], each[1]) for each in divisible if is_paused]
+    plan.notices += [
+        f"{_describe_need(metadata, waiting, why)}, and waits because a split has failed or was cancelled; "
+        "`raftcache shard split` does not wait"
+        for waiting, why in held_back
+        if why is not SplitTrigger.NODES
+    ]
     if (
         not divisible
         or is_paused

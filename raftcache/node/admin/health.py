@@ -140,7 +140,9 @@ def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Find
     found += [(code if code in PROBLEMS else "node_problem", text) for text, code in status.findings.problems.items()]
     found += [(code if code in NOTICES else "node_notice", text) for text, code in status.findings.notices.items()]
     for code, text in found:
-        yield Finding(code, f"node {name}: {text}", node, since_ms=_earliest_onset([status], code))
+        # The catalog's leader reports the shards that are not split, and may not even hold them.
+        subject = "" if code == "not_splitting" else f"node {name}: "
+        yield Finding(code, subject + text, node, since_ms=_earliest_onset([status], code))
     if outpaced_ms := status.outpaced_latency_ms:
         text = f"node {name} transfers its leaderships to nodes with faster disks: each write to its log takes {outpaced_ms} ms"
         yield Finding("disk_outpaced", text, node, since_ms=_earliest_onset([status], "disk_slow"))

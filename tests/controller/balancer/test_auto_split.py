@@ -65,6 +65,7 @@ def test_large_slot_is_split_off_once_and_then_reported() -> None:
     assert (JobState.DONE, True) == (job.state, "split.size is 1MiB" in job.origin.reason)
     (finding,) = administer(nodes, nodes[2].administration.cluster()).findings
     assert ("not_splitting", True) == (finding.code, f"slot {slot_of(b'b')} has most of its data" in finding.text)
+    assert finding.text.startswith("shard ")
     assert 1 == len(nodes[1].observer.of("split_blocked"))
 
 

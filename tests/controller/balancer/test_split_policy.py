@@ -340,6 +340,16 @@ def test_cancel_by_an_operator_is_respected(too_late: bool) -> None:
     assert too_late == (cluster.next_split(minutes=6) is None)
 
 
+def test_large_shards_that_wait_after_a_cancel_are_reported() -> None:
+    """Both the shard whose split was cancelled and the next one have a notice that says why they stay too large."""
+    cluster = too_large()
+    job = cluster.next_split()
+    cluster.metadata = cancel_job(cluster.metadata, job.id, cluster.now_ms)
+    cluster.end(job, succeeds=False)
+    assert None is cluster.next_split(minutes=1)
+    assert ["shard 1", "shard 2"] == [notice[:7] for notice in cluster.plan.notices if "was cancelled" in notice]
+
+
 def test_decision_by_old_metadata_is_dropped() -> None:
     """A split is not submitted if automatic splits were switched off, or a job was submitted, after it was planned."""
     cluster = too_large()
