@@ -88,8 +88,10 @@ def _is_blocked(job: admin_pb2.Job) -> bool:
 
 
 def _note_cell(job: admin_pb2.Job) -> str:
-    """Returns the NOTE column of a job: what it is waiting for, its last note, or the reason it was submitted."""
-    return f"waits for {job.note}" if _is_blocked(job) else job.note or printable(job.reason.encode())
+    """Returns the NOTE column of a job: what it is waiting for, or else why it was submitted and its last note."""
+    if _is_blocked(job):
+        return f"waits for {job.note}"
+    return "; ".join(filter(None, (printable(job.reason.encode()), job.note)))
 
 
 def _format_time(wall_ms: int) -> str | None:

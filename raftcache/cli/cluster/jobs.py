@@ -87,8 +87,8 @@ def with_wait_timeout(target: Target) -> Target:
 def jobs() -> None:
     """List, follow and cancel changes of the cluster.
 
-    Each move of a replica, drain, decommission, replacement, restore and upgrade is a job, whoever asked for it. JOB is its number,
-    or what was given as --job-id.
+    Each move of a replica, split, change of the replica count, drain, decommission, replacement, restore and upgrade is a job,
+    whoever asked for it. JOB is its number, or what was given as --job-id.
 
     \b
     raftcache jobs list
@@ -171,6 +171,8 @@ def show(name: str, wait: bool, target: Target, output: str) -> None:
 @output_option
 def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) -> None:
     """Stop a job. Its nodes are active again; replicas that have moved stay where they are.
+
+    A cancelled split leaves its shard as it was, and pauses automatic splits for ten minutes.
 
     A move whose new replica votes already is finished instead, and --wait then ends with exit code 1. A job that has ended, or is in
     its last step, refuses (exit code 6).

@@ -55,7 +55,7 @@ def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
     raise CliError(
         f"the cluster has no shard {number}",
         code=ExitCode.NOT_FOUND,
-        hint=f"there are {len(cluster.shards)}; `raftcache shard list` shows them",
+        hint="`raftcache shard list` shows the shards; a split replaces a shard by two with new ids",
     )
 
 

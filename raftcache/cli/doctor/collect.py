@@ -99,7 +99,10 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
         )
     elif cluster.failure_tolerance < 1:
         yield CheckResult(
-            "cluster", WARNING, "the loss of one node makes a shard unavailable", "give every shard three replicas"
+            "cluster",
+            WARNING,
+            "the loss of one node makes a shard unavailable",
+            "use three hosts or more, and a replica count of at least 3: docs/operating/replica-count.md",
         )
     else:
         yield CheckResult(

@@ -160,7 +160,10 @@ class JobAdmin:
             raise Unavailable(f"shard {shard} has no leader that could say where it halves; try again")
         point = points.by_load if by_load else points.by_keys
         if point is None:
-            raise PreconditionFailed(f"shard {shard} has had too few requests lately to tell where they halve")
+            raise PreconditionFailed(
+                f"shard {shard} has had too few requests to tell where they halve: that takes about 1,000 in 30 s. "
+                "Split it by its keys, or at a slot"
+            )
         return point
 
     async def record_rolling_restart(

@@ -34,7 +34,7 @@ def test_dry_run_says_where_the_keys_halve_and_changes_nothing(nodes: InProcessC
 
 def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> None:
     """The command submits one job however often it is given, with its job id also after the split."""
-    command = "shard", "split", "1", "--job-id", "once", "-o", "json"
+    command = "shard", "split", "1", "--job-id", "once", "--reason", "too hot", "-o", "json"
     first = json.loads(run(*command).stdout)
     assert first["jobs"] == json.loads(run("shard", "split", "1", "-o", "json").stdout)["jobs"]
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the split")
@@ -42,6 +42,7 @@ def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> No
     rows = [line.split()[:2] for line in run("shard", "list").stdout.splitlines()[1:]]
     assert [["0", "catalog"], ["1", "none"], ["2", "0-8191"], ["3", "8192-16383"]] == rows
     assert "was split into shards 2 and 3" in run("shard", "split", "1").stderr
+    assert "too hot; its slots went to shards 2 and 3" in run("jobs", "history").stdout
 
 
 @pytest.mark.parametrize(
