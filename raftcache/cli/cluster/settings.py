@@ -22,7 +22,11 @@ def cluster() -> None:
 @cluster.command("set")
 @click.argument("name")
 @click.argument("value")
-@click.option("--wait", is_flag=True, help="For replicas: wait until the shards have changed.")
+@click.option(
+    "--wait",
+    is_flag=True,
+    help="For replicas: wait until the shards have that many. Exit code 6 if hosts or zones are too few.",
+)
 @target_options
 @output_option
 def set_(name: str, value: str, wait: bool, target: Target, output: str) -> None:
@@ -66,11 +70,29 @@ def set_(name: str, value: str, wait: bool, target: Target, output: str) -> None
         click.echo(changed.description)
     if wait and changed.job:
         wait_for_job(with_wait_timeout(target), changed.job)
-        if output != JSON:
-            click.echo("done")
+    if wait and name == "replicas":
+        _check_count_reached(target, value)
+    if wait and changed.job and output != JSON:
+        click.echo("done")
     if output == JSON:
         job = {"jobs": [str(changed.job)]} if changed.job else {}
         write_json("cluster-set", {"name": name, "value": value, "description": changed.description, **job})
+
+
+def _check_count_reached(target: Target, replicas: str) -> None:
+    """Raises a `CliError` if the cluster has too few hosts or zones to give each shard that many `replicas`."""
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        findings = admin.cluster().findings
+    for finding in findings:
+        # A node that is behind may still report on the previous count.
+        if finding.code in ("too_few_hosts", "too_few_zones") and finding.text.startswith(f"{replicas} replicas"):
+            raise CliError(
+                f"the setting is changed, but the shards have fewer than {replicas} replicas",
+                code=ExitCode.PRECONDITION,
+                hint=finding.advice,
+            )
 
 
 def _refuse_node_setting(name: str, value: str) -> None:

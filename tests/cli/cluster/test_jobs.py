@@ -124,3 +124,10 @@ def test_a_change_waits_for_the_catalog_as_long_as_the_timeout_allows(monkeypatc
         hurried.drop_namespace("pages")
     with AdminClient(Target(("a:1",), "--endpoint", 600)) as patient:
         assert "dropped" == patient.drop_namespace("pages")
+
+
+def test_wait_for_a_replica_count_fails_if_hosts_are_too_few(nodes: InProcessCluster, run: Run) -> None:
+    """`--wait` reports no success while the shards have fewer replicas than were asked for."""
+    result = run("cluster", "set", "replicas", "7", "--wait")
+    assert (ExitCode.PRECONDITION, True) == (result.exit_code, "fewer than 7 replicas" in result.stderr)
+    assert 0 == run("cluster", "set", "replicas", "3", "--wait").exit_code
