@@ -33,7 +33,7 @@ kind: PodDisruptionBudget
 metadata:
   name: raftcache
 spec:
-  # A shard has three replicas, however many pods there are.
+  # A shard has three replicas by default, however many pods there are.
   maxUnavailable: 1
   selector:
     matchLabels:
