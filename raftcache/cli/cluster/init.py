@@ -70,7 +70,7 @@ def init(
 
     Name all nodes by their peer addresses; a host's address stands for all its nodes.
     They belong to no cluster yet, and run or are just starting. The node that --endpoint names by its
-    client address does the work and is always a member. Returns when every shard has a leader, or after about 10 s. If the cluster
+    client address does the work and is always a member; it must listen already. Returns when every shard has a leader, or after about 10 s. If the cluster
     exists already, nothing changes.
 
     \b
