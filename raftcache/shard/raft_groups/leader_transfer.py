@@ -51,6 +51,10 @@ OUTPACED_TICKS = 3
 """For how many ticks in a row another node's log must be far faster before leaderships move away. Together with the
 syncs that show it, this fits into an election timeout.
 """
+NEW_SHARD_TERM_MAX = 3
+"""The last term in which a new shard's leader hands over at once: that of the first election, or of one repetition. A
+preferred node with a slow disk gives the leadership back, and must not delay the split for ever.
+"""
 DRAINS_MAX = 3
 """How often a node that is shutting down transfers the leadership of one shard. If it keeps coming back, the other
 nodes are shutting down too, so it stays.
@@ -200,6 +204,16 @@ class LeaderTransfers:
         return left
 
     # --- To the preferred replica -------------------------------------------------------------------------------------
+
+    def maybe_transfer_new_shard(self, replica: Replica, shard: ShardMetadata) -> bool:
+        """Transfers the leadership of a shard that a split has just created to its preferred replica, if another one
+        has won the election. Clients would otherwise be redirected twice. It tries once in a term, and returns whether
+        a transfer is in progress.
+        """
+        raft, preferred = replica.raft, shard.replicas[0].replica
+        if raft.term <= NEW_SHARD_TERM_MAX and raft.is_transfer_candidate(preferred) and not _attempts_in_term(replica):
+            self.transfer(replica, preferred, reason="that is the preferred node")
+        return raft.lead_transferee == preferred
 
     def _transfer_one_to_preferred(self) -> None:
         """Starts to transfer at most one leadership to its shard's *preferred* replica, the first that the cluster

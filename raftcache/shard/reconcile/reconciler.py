@@ -174,7 +174,10 @@ class Reconciler:
                 lag_entries_max = self._env.settings.learner_lag_entries_max
                 return replica_count.next_step(change, shard.shard, raft, lag_entries_max=lag_entries_max)
             case NewShard():
-                return split.new_shard_step(shard, raft)
+                step = split.new_shard_step(shard, raft)
+                if isinstance(step, UpdateMetadataStep) and self._leaderships.maybe_transfer_new_shard(replica, shard):
+                    return WaitStep("its preferred replica to lead")
+                return step
             case Split():
                 return WaitStep(self._splitter.waits_for(shard.shard))
             case ClosedShard():

@@ -109,6 +109,19 @@ def test_children_serve_all_keys_and_the_parent_is_removed_later() -> None:
     assert b"v" == nodes.value(HIGH_KEY)
 
 
+def test_child_opens_under_its_preferred_leader_although_another_was_elected() -> None:
+    """A replica that wins a child's first election hands over before the copy, so clients are redirected only once."""
+    nodes = loaded()
+    job = nodes.begin_split()
+    nodes.until(lambda: all(node.engine.local(UPPER) for node in nodes), "the children's replicas")
+    preferred = nodes[nodes[1].engine.metadata.shards[UPPER].replicas[0].node]
+    nodes.isolate(preferred)
+    assert preferred is not nodes.lead(UPPER)
+    nodes.heal()
+    assert JobState.DONE is nodes.end_of(job).state
+    assert preferred is nodes.lead(UPPER)
+
+
 def test_writes_during_the_copy_reach_the_children() -> None:
     """A key that changes after it was copied is copied again."""
     nodes = loaded()
