@@ -46,7 +46,7 @@ from raftcache.catalog.changes.split import (
     with_split_cancelled,
     without_closed_shards,
 )
-from raftcache.catalog.changes.split_placement import place_children
+from raftcache.catalog.changes.split_placement import in_slot_order, place_children
 from raftcache.catalog.jobs import (
     OPERATOR,
     DecommissionSpec,
@@ -452,7 +452,7 @@ class JobStepper:
             return replace(
                 job, note=f"active nodes on {len(parent.voters())} hosts, with space for a copy of the shard"
             )
-        self.metadata = with_split_begun(metadata, spec, job.id, placement)
+        self.metadata = with_split_begun(metadata, spec, job.id, in_slot_order(metadata, placement, spec.at))
         for node in {node for nodes in placement for node in nodes}:
             self._budget.reserve(spec.shard, node)
         return job.with_progress(now_ms, left=PERCENT, waits_for="the two new shards to start")

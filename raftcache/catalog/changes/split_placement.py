@@ -2,11 +2,16 @@
 
 from collections import Counter
 from collections.abc import Collection
+from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.placement import choose_node, missing_label
 from raftcache.catalog.shard_change import ClosedShard, Split
-from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.ids import CATALOG_SHARD, NodeId, Slot
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+
+CLUSTER_PORT_NAMESPACE: Final = "redis-0"
+"""The namespace that Redis Cluster clients use. If it is pinned, the leader of its shard is their only master."""
 
 
 def place_children(
@@ -15,8 +20,11 @@ def place_children(
     """Returns the nodes of each of the two shards into which `parent` is to be split, with the preferred leader first,
     or None if the `eligible` nodes are on too few hosts.
 
-    Each new shard has as many voters as `parent`. Its preferred leader is the node that is preferred by the fewest
-    shards, and its other replicas go to the nodes with the fewest replicas, in different failure domains. If the
+    Each new shard has as many voters as `parent`. The first one keeps the preferred leader of `parent`, because Redis
+    Cluster clients drop their connections to a node that ceases to be a master. The second one gets the node that is
+    preferred by the fewest shards.
+
+    The other replicas go to the nodes with the fewest replicas, in different failure domains. If the
     setting `balance` is off, an operator has placed the replicas, and so they stay on the nodes of `parent`.
     """
     own = {voter.node for voter in parent.voters()}
@@ -39,11 +47,16 @@ def place_children(
     # Both leaders are counted first, so that the second one's node does not also get a follower that another could take.
     placement: list[list[NodeId]] = []
     for _ in range(2):
-        leader = min(first_choice, key=lambda node: (leaders[node], replicas[node], node))
+        leader = parent.replicas[0].node
+        if placement or leader not in first_choice:
+            leader = min(first_choice, key=lambda node: (leaders[node], replicas[node], node))
         leaders[leader] += 1
         replicas[leader] += 1
         placement.append([leader])
-    for nodes in placement:
+    for nodes in reversed(placement):
+        if nodes[0] in own and own.isdisjoint(placement[1]) and own.issubset(eligible):
+            # One half leaves the parent's nodes altogether. The other one stays, so that they get no new peers.
+            eligible = own
         peers = {placed.node for shard in lasting if shard.on_node(nodes[0]) for placed in shard.replicas}
         while len(nodes) < len(own):
             # Of nodes with equally many replicas, one that leads nothing goes last: a later split will give it a leader.
@@ -54,4 +67,14 @@ def place_children(
                 return None
             nodes.append(node)
             replicas[node] += 1
+    return placement
+
+
+def in_slot_order(metadata: ClusterMetadata, placement: list[list[NodeId]], at: Slot) -> list[list[NodeId]]:
+    """Returns a result of `place_children` as the nodes of the shard below the slot `at`, and those of the shard that
+    begins there. The shard that gets a pinned `CLUSTER_PORT_NAMESPACE` keeps the parent's preferred leader.
+    """
+    namespace = metadata.namespaces.by_name.get(CLUSTER_PORT_NAMESPACE)
+    if namespace is not None and is_pinned(namespace.number) and pinned_slot(namespace.number) >= at:
+        return placement[::-1]
     return placement

@@ -31,7 +31,10 @@ from raftcache.catalog.metadata import (
 )
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.errors import PreconditionFailed
+from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.ids import SHARD_ID_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.statemachine.model.slots import PINNED, pinned_slot
+from raftcache.statemachine.tables.namespaces import Namespace
 from tests.framework.raft.single_replica import Solo
 
 PARENT, JOB = ShardId(1), 1
@@ -77,13 +80,27 @@ def nodes_of_children(metadata: ClusterMetadata) -> list[list[NodeId]]:
 
 
 def test_children_go_to_new_nodes_in_different_zones() -> None:
-    """The new shards use the nodes with the fewest replicas, have a replica in each zone, and different leaders."""
+    """One new shard uses the nodes with the fewest replicas. Both have a replica in each zone, and different leaders."""
     metadata = step(submit(cluster(joined=3, shards=2, zones="abcabc")))
     placement = nodes_of_children(metadata)
     assert [["a", "b", "c"]] * 2 == [sorted(metadata.nodes[node].zone for node in nodes) for nodes in placement]
-    assert {4, 5, 6} == set(placement[0])
+    assert [{1, 2, 3}, {4, 5, 6}] == [set(nodes) for nodes in placement]
     leaders = Counter(shard.replicas[0].node for shard in metadata.shards.values() if shard.shard > PARENT)
     assert {1} == set(leaders.values())
+
+
+@pytest.mark.parametrize("child", [0, 1])
+def test_pinned_database_of_cluster_clients_keeps_its_leader(child: int) -> None:
+    """Whichever child gets Redis' database 0 has the parent's preferred leader, although empty nodes have joined."""
+    metadata = cluster(joined=3, shards=2)
+    name, number = namespace_of_database(0), PINNED | 2
+    while not 0 < pinned_slot(number) < 8000:
+        number += 1
+    namespaces = replace(metadata.namespaces, by_name={name: Namespace(number, name)})
+    spec = SplitSpec(PARENT, Slot(pinned_slot(number) + 1 - child))
+    placement = nodes_of_children(step(submit(replace(metadata, namespaces=namespaces), spec)))
+    assert metadata.shards[PARENT].replicas[0].node == placement[child][0]
+    assert placement[1 - child][0] in {4, 5, 6}
 
 
 def test_children_stay_where_an_operator_has_placed_the_parent() -> None:
