@@ -70,7 +70,7 @@ async def damage_state_witness(context: NemesisContext) -> AsyncIterator[str]:
     await incident.repaired()
 
 
-@damaging("amnesia", splits=False)
+@damaging("amnesia")
 async def amnesia(context: NemesisContext) -> AsyncIterator[str]:
     """A node comes back without its votes, on an old copy of its directory, or on an empty one."""
     incident = _incident(context)
