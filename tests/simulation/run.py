@@ -80,7 +80,8 @@ def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
     actors = _Actors(world)
     verdict = Verdict(seed)
     try:
-        _phases(world, actors, verdict)
+        with world.cleanup:
+            _phases(world, actors, verdict)
     except Exception as error:  # noqa: BLE001 - whatever leaves the product's code is a finding
         where = "".join(traceback.format_tb(error.__traceback__)[-3:])
         kind = "assertion" if isinstance(error, AssertionError) else "exception"
@@ -169,8 +170,10 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     else:
         world.run_until(world.now_ns + MOMENT_MS * MS)
     actors.stop()
+    # Automatic splits wait until all nodes are up, and then run one after the other.
+    converge_ms = 3 * HEAL_MS if world.plan.auto_split else HEAL_MS
     verdict.converged_ms = run_until(
-        world, lambda: not actors.unfinished() and not actors.miscounted(), bound_ms=HEAL_MS
+        world, lambda: not actors.unfinished() and not actors.miscounted(), bound_ms=converge_ms
     )
     if verdict.converged_ms < 0 and not world.problems:
         left = actors.unfinished()

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial, wraps
+from types import SimpleNamespace
 from typing import Any
 from zlib import crc32
 
@@ -29,14 +30,19 @@ from raftcache.catalog.changes.split import with_split_finished
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.shard_change import Split
+from raftcache.cli.backup import save
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
+from raftcache.gateway import fanout
+from raftcache.gateway.grpc.kv import ranges, scan
+from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
+from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
@@ -108,6 +114,7 @@ from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
+from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.state import store
@@ -1379,6 +1386,68 @@ def parent_history_skipped(patch: Patches) -> None:
 @_bug("the parent's changes are not cut to the child's slots", "a watcher gets them twice", "splits watch")
 def parent_history_not_cut(patch: Patches) -> None:
     patch.set(HistoryPage, "within", lambda self, ranges: self)
+
+
+@_bug("a watcher that is behind its child's first revision gets `Compacted`", "the parent has them", "splits watch")
+def parent_history_not_asked(patch: Patches) -> None:
+    def fetch_from(self: HistoryFetcher, fetch: Any, source: ShardId) -> None:
+        if source == fetch.shard:
+            original(self, fetch, source)
+        else:
+            fetch.compacted, fetch.nodes = True, []
+            self._request_piece(fetch)
+
+    original = patch.set(HistoryFetcher, "_fetch_from", fetch_from)
+
+
+@_bug("a backup leaves out a shard that was split, and checks no slots", "its children replace it", "splits backup")
+def split_shard_not_saved(patch: Patches) -> None:
+    def cluster_after_splits(target: Any, cluster_id: int, split: set[int]) -> Any:
+        cluster = original(target, cluster_id, split)
+        if split:
+            del cluster.shards[:]
+        return cluster
+
+    original = patch.set(save, "_cluster_after_splits", cluster_after_splits)
+    patch.set(BackupManifest, "check_slots", lambda self, *, path: None)
+
+
+@_bug("a backup saves the children of a saved shard too, and checks no slots", "each slot once", "splits backup")
+def children_saved_beside_parent(patch: Patches) -> None:
+    def choose_sources(cluster: Any, manifest: BackupManifest, failed: Any) -> Any:
+        owners = {shard.shard for shard in cluster.shards if shard.ranges}
+        shards = {number: each for number, each in manifest.shards.items() if number in owners}
+        return original(cluster, replace(manifest, shards=shards), failed)
+
+    original = patch.set(save, "_choose_sources", choose_sources)
+    patch.set(BackupManifest, "check_slots", lambda self, *, path: None)
+
+
+@_bug("a backup copies a replica that may be closed, filling or behind", "it lacks writes", "splits backup")
+def saved_without_read_barrier(patch: Patches) -> None:
+    async def read_barrier(self: BackupAdmin, shard: ShardId) -> Any:
+        return SimpleNamespace(index=0)
+
+    patch.set(BackupAdmin, "_read_barrier", read_barrier)
+
+
+@_bug("a flush takes a closed shard for flushed", "its children open with the old number", "splits flush")
+def flush_skips_children(patch: Patches) -> None:
+    def poll_shards(self: DatabaseChange) -> None:
+        self._unconfirmed = set(filter(self._env.gateway.routes.owns_slots, self._unconfirmed))
+        original(self)
+
+    original = patch.set(DatabaseChange, "_poll_shards", poll_shards)
+
+
+@_bug("a count continues in only one child of a shard", "a token names slots", "splits range")
+def count_skips_a_child(patch: Patches) -> None:
+    patch.set(scan, "shards_in", lambda gateway, slots: fanout.shards_in(gateway, slots)[:1])
+
+
+@_bug("a range delete continues in only one child of a shard", "a token names slots", "splits range")
+def range_delete_skips_a_child(patch: Patches) -> None:
+    patch.set(ranges, "shards_in", lambda gateway, slots: fanout.shards_in(gateway, slots)[:1])
 
 
 # --- The scrub: caught by tests/shard/repair/test_scrub.py ----------------------------------------------------------------------

@@ -23,7 +23,7 @@ from tests.simulation.faults.plan import (
     splitting,
 )
 from tests.simulation.run import run
-from tests.simulation.workloads.features import REDIS_FEATURES, plan_with, splitting_with
+from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, REDIS_FEATURES, plan_with, splitting_with
 from tests.simulation.zoo import BUGS, broken
 
 TRIALS = 5
@@ -34,7 +34,10 @@ SPECIAL_PLANS = (
     {"leases": leased, "followers": reading_at_followers, "checkpoints": checkpointing}
     | {name: lambda seed, name=name: plan_with(seed, name) for name in REDIS_FEATURES}
     | {"replicas": changing_replica_count, "splits": splitting}
-    | {f"splits {name}": lambda seed, name=name: splitting_with(seed, name) for name in ("ttl", "quota", "watch")}
+    | {
+        f"splits {name}": lambda seed, name=name: splitting_with(seed, name)
+        for name in ("ttl", "quota", "watch", *ALL_SHARDS_FEATURES)
+    }
 )
 """The functions that draw the plans for the habitats that have plans of their own."""
 

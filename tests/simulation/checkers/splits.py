@@ -8,6 +8,7 @@
     split: closed changes   the records or the revision of a closed shard have changed
     split: going back       a child's revision or time is below that at which its parent closed
     split: unknown outcome  a session has expired, although its shard still exists
+    split: compacted        a watcher got `Compacted` for changes that no replica has lost
 
 The workloads check what clients see across a split, and `convergence` that every split ends.
 """
@@ -68,6 +69,8 @@ class SplitChecker:
         """The latest time that each shard was seen to have while it was open."""
         self._applied: dict[int, tuple[StateMachine, int, int]] = {}
         """The state machine of each replica, and how far it had got when it was last checked."""
+        self._loaded_revisions: dict[ShardId, int] = {}
+        """The highest revision at which a replica of each shard has loaded a checkpoint or a snapshot."""
         self._steps: set[tuple[object, ...]] = set()
 
     def start(self, metadata: ClusterMetadata) -> None:
@@ -109,6 +112,20 @@ class SplitChecker:
         if not self.is_gone(shard):
             self._fail("unknown outcome", f"a session of shard {shard} has expired, and the shard still exists")
 
+    def on_compacted(self, shard: ShardId, after: int) -> None:
+        """Checks that a watcher of `shard` was rightly refused the changes after the revision `after`: the shard that
+        made them is gone, or one of its replicas has loaded a later state. No simulated history reaches its size limit.
+        """
+        if self._world.plan.split_every_ms:
+            # The cause may lie in the current event, which `look` has not seen yet.
+            self._world.after(0, lambda: self._check_history_lost(shard, after))
+
+    def _check_history_lost(self, shard: ShardId, after: int) -> None:
+        while not self.is_gone(shard) and shard in self.parents and after < self.closed[self.parents[shard]].revision:
+            shard = self.parents[shard]
+        if not self.is_gone(shard) and self._loaded_revisions.get(shard, 0) <= after:
+            self._fail("compacted", f"no replica of shard {shard} has lost the changes after revision {after}")
+
     # --- After every event --------------------------------------------------------------------------------------------
 
     def look(self, node: SimulatedNode) -> None:
@@ -121,7 +138,10 @@ class SplitChecker:
             machine = replica.machine
             if machine is not None and replica.shard and not machine._halted:
                 applied = machine, machine.applied_index, machine.pauses
-                if self._applied.get(replica.replica_id) != applied:
+                if (before := self._applied.get(replica.replica_id)) != applied:
+                    if before is None or before[0] is not machine:
+                        loaded = self._loaded_revisions
+                        loaded[replica.shard] = max(loaded.get(replica.shard, 0), machine.revision)
                     self._applied[replica.replica_id] = applied
                     self._check_state(node, machine)
         if self.metadata is not None and engine.metadata.epoch > self.metadata.epoch:

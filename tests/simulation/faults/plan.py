@@ -47,6 +47,10 @@ FIRST_DAMAGED_SEED = 1060
 """The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
 FIRST_SPLIT_SEED = 1_798_440_000
 """The lowest seed that may draw splits. Tests name lower seeds, whose plans must not change."""
+FIRST_ALL_SHARDS_SEED = 1_798_489_000
+"""The lowest seed whose splits may be automatic, or meet backups, flushes and range deletes. Tests name lower seeds, whose
+plans must not change.
+"""
 SPLIT_SHARE = 0.4
 SPLIT_STEPS = (
     "listed",
@@ -202,6 +206,10 @@ class Plan:
     """Whether a database asks for a checkpoint after every commit, as an idle one does so that it can be closed."""
     split_every_ms: int = 0
     """The longest pause between two splits that an operator asks for; see `workloads.splits`. With 0 there are none."""
+    auto_split: bool = False
+    """Whether the balancer submits the splits, and not that operator."""
+    calls_all_shards: bool = False
+    """Whether the seed also draws from the workloads in `workloads.all_shards`."""
     split_retention_ms: int = ClusterSettings().split_retention_ms
     copy_bytes_per_second: int = 0
     """The setting `jobs.bytes-per-second`, which paces the copy of a split."""
@@ -217,7 +225,7 @@ class Plan:
             jobs_bytes_per_second=self.copy_bytes_per_second,
         )
         if self.planner:
-            return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0, split=False)
+            return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0, split=self.auto_split)
         return replace(settings, heal=False, balance=False, balance_leaders=False, split=False)
 
     def engine_profile(self) -> EngineProfile:
@@ -451,7 +459,7 @@ def splitting(seed: int) -> Plan:
         pause_ms_max=120,
         value_bytes_max=1,
     )
-    return replace(with_splits(plan), split_every_ms=300)
+    return replace(with_splits(plan), split_every_ms=300, calls_all_shards=False)
 
 
 def with_splits(plan: Plan) -> Plan:
@@ -494,6 +502,8 @@ def with_splits(plan: Plan) -> Plan:
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         settings=replace(plan.settings, split_batch_bytes=draw.choice([2 << 10, 8 << 10, 512 << 10])),
         split_every_ms=draw.choice([300, 1_500]),
+        auto_split=plan.seed >= FIRST_ALL_SHARDS_SEED and plan.planner and plan.seed % 2 == 0,
+        calls_all_shards=plan.seed >= FIRST_ALL_SHARDS_SEED,
         # The balancer must wait until a closed shard has left a node.
         split_retention_ms=draw.choice([1_000, 3_000] if plan.planner else [1_000, 1_000, plan.split_retention_ms]),
         copy_bytes_per_second=draw.choice([0, 0, 20_000]),

@@ -31,6 +31,13 @@ CAUGHT_BY = {
     "filling_shard_scanned": (0, "split: scan"),
     "parent_history_skipped": (1, "a watcher missed nothing"),
     "parent_history_not_cut": (1, "a watcher missed nothing"),
+    "parent_history_not_asked": (0, "split: compacted"),
+    "count_skips_a_child": (2, "split: count"),
+    "range_delete_skips_a_child": (2, "split: range delete"),
+    "flush_skips_children": (0, "split: flush"),
+    "split_shard_not_saved": (0, "split: backup slots"),
+    "children_saved_beside_parent": (16, "split: backup slots"),
+    "saved_without_read_barrier": (17, "split: backup keys"),
 }
 """For each broken split, the first seed that is known to catch it, and the invariant that it violates."""
 CAUGHT_IN_CI = ("lost_change_not_compared", "open_before_close", "session_write_routed_by_slot", "closed_shard_scanned")
@@ -53,6 +60,15 @@ def test_splits_keep_the_invariants_of_each_feature(seed: int, features: tuple[s
     verdict = run(seed, splitting_with(seed, *features))
     assert [] == verdict.problems
     assert "split step: closed" in verdict.tally
+
+
+@pytest.mark.long
+def test_calls_on_all_shards_end_and_replay() -> None:
+    """Backups, flushes, counts and range deletes complete beside splits. The backup's thread leaves the trace the same."""
+    verdict, again = (run(2, splitting_with(2, "backup", "flush", "range")) for _ in range(2))
+    assert [] == verdict.problems
+    assert {"backups", "flushes", "counts", "range deletes", "split step: closed"} <= verdict.tally.keys()
+    assert verdict.trace_hash == again.trace_hash
 
 
 @pytest.mark.interpreted

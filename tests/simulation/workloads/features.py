@@ -4,6 +4,9 @@ import random
 from dataclasses import replace
 
 from tests.simulation.faults.plan import Plan, draw_plan, splitting
+from tests.simulation.workloads.all_shards.backups import BackupWorkload
+from tests.simulation.workloads.all_shards.flushes import FlushWorkload
+from tests.simulation.workloads.all_shards.ranges import RangeWorkload
 from tests.simulation.workloads.eviction import EvictionWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.feature import Feature
@@ -30,24 +33,36 @@ REDIS_FEATURES: dict[str, type[Feature]] = {"queue": QueueWorkload, "pop": PopWo
 """The workloads that need the Redis server. A seed draws at most one, because each doubles its CPU time."""
 FIRST_REDIS_SEED = 1_798_300_000
 """The lowest seed that may draw a Redis workload. Tests name lower seeds, whose runs must not change."""
+ALL_SHARDS_FEATURES: dict[str, type[Feature]] = {
+    "backup": BackupWorkload,
+    "flush": FlushWorkload,
+    "range": RangeWorkload,
+}
+"""The workloads whose calls involve all shards. Only seeds with splits draw them."""
 
 
 def features_of(plan: Plan) -> list[type[Feature]]:
     """Returns the feature workloads of a plan. Each is drawn independently, so adding one does not change the
     others.
     """
+    if plan.calls_all_shards:
+        return [*features_of(replace(plan, calls_all_shards=False)), *_draw(ALL_SHARDS_FEATURES, plan.seed)]
     if plan.split_every_ms:
         return [*features_of(replace(plan, split_every_ms=0)), SplitWorkload]
     if plan.planner:
         operator = ReplicaCountWorkload if plan.changes_replica_count else JobWorkload
         return [operator, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
-        return [(FEATURES | REDIS_FEATURES)[name] for name in plan.features]
-    drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]
+        return [(FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES)[name] for name in plan.features]
+    drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
     if plan.seed >= FIRST_REDIS_SEED and redis.random() < SHARE:
         drawn.append(redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload]))
     return drawn if plan.seed >= FIRST_SEED else []
+
+
+def _draw(features: dict[str, type[Feature]], seed: int) -> list[type[Feature]]:
+    return [kind for name, kind in features.items() if random.Random(f"{name} {seed}").random() < SHARE]
 
 
 def splitting_with(seed: int, *features: str) -> Plan:

@@ -82,7 +82,7 @@ class SplitWorkload(Feature):
 
     def _split(self) -> None:
         """Submits the split of a shard of a random node's map: anywhere, or just beside a key that clients use."""
-        if self.world.healed:
+        if self.world.healed or self.world.plan.auto_split:
             return
         self.later(self.world.plan.split_every_ms, self._split)
         through = self._member()

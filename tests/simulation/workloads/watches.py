@@ -5,9 +5,11 @@ from now                    it begins at or after every write that was acknowled
 in the end                  every watcher has reached its shards' revisions
 """
 
+import re
 from functools import partial
 
 from raftcache.errors import Compacted, InvalidRequest, RaftCacheError
+from raftcache.ids import ShardId
 from raftcache.shard.settings import MS
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.model.slots import slot_of
@@ -183,6 +185,9 @@ class WatchAttempt:
             self._follower.world.checker.count(f"watchers ended as {type(error).__name__}")
             if isinstance(error, InvalidRequest):
                 self._follower.world.fail("a watcher missed nothing", f"it cannot resume: {error}")
+            if isinstance(error, Compacted):
+                ((shard, after),) = re.findall(r"shard (\d+) after revision (\d+)", error.message)
+                self._follower.world.splits.on_compacted(ShardId(int(shard)), int(after))
             if position:
                 self._follower.move(position, None if isinstance(error, Compacted) else [])
             self._follower.connection = None

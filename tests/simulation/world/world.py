@@ -19,6 +19,7 @@ import heapq
 import random
 import struct
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from zlib import crc32
 
@@ -77,6 +78,8 @@ class World:
         self.healed: frozenset[NodeId] = frozenset()
         """The nodes that no fault hits any more. It is empty in the safety phase."""
         self.problems: list[Problem] = []
+        self.cleanup = ExitStack()
+        """Undoes, at the end of a run, what workloads have set up outside the world."""
         self.checker = InvariantChecker(self)
         self.read_indexes = ReadIndexChecker(self)
         self.budget = DamageBudget(self)

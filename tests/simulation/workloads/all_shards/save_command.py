@@ -1,0 +1,174 @@
+"""Runs the production `save_backup`, and the admin calls that serve it, in simulated time.
+
+Rules of this file:
+- the command blocks, so it has a thread. Either that thread runs or the world's, never both, so a seed replays;
+- only what touches the outside is replaced: gRPC, asyncio, clocks, random ids, and the process that reads LMDB files.
+
+Caveat: the command reads from one node after the other, and not in parallel.
+"""
+
+import random
+import types
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import nullcontext
+from functools import partial
+from queue import SimpleQueue
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.backup import save
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import Target
+from raftcache.errors import DeadlineExpired, RaftCacheError
+from raftcache.gateway.grpc.admin.backup import BackupService
+from raftcache.gateway.grpc.admin.cluster import cluster_message
+from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.admin.cluster_status import cluster_info
+from raftcache.shard.settings import MS
+from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.backup.state_copy import BackupCopy
+from raftcache.storage.backup.stream import pack
+from tests.framework.fakes.disk import SimulatedDisk
+from tests.framework.fakes.state import read_commit
+from tests.simulation.workloads.all_shards.sequential import Done, SequentialWorkload, Step, Steps
+from tests.simulation.world.event_kinds import EventKind
+from tests.simulation.world.nodes import SimulatedClock, SimulatedNode
+
+TARGET = Target((), "the simulator", timeout=2.0)
+ATTEMPTS_MAX = 3
+ATTEMPT_NS = 1_000 * MS
+READ_BYTES = 2_000
+"""The most bytes in one read of a copy, so that even a small shard takes several."""
+METHODS = {
+    "CopyShard": BackupService.copy_shard,
+    "ReadCopy": BackupService.read_copy,
+    "ReleaseCopy": BackupService.release_copy,
+    "CopyAuthTable": BackupService.copy_auth_table,
+}
+
+
+class SimulatedSave:
+    """Runs `save_backup` against a world. It is also that command's `AdminClient`."""
+
+    def __init__(self, workload: SequentialWorkload) -> None:
+        self._workload, self._world = workload, workload.world
+        self._steps: SimpleQueue[Step | None] = SimpleQueue()
+        """What the command waits for next, or None when it has ended."""
+        self._outcomes: SimpleQueue[object] = SimpleQueue()
+        progress = SimpleNamespace(run=_run_in_turn, pause=self._sleep, advance=_ignore, expect_more=_ignore)
+        for name, replacement in {
+            "cli.backup.save.AdminClient": lambda *_: nullcontext(self),
+            "cli.backup.save.TransferProgress": lambda *_, **__: progress,
+            "cli.backup.save.SystemClock": lambda: SimulatedClock(self._world, 0, 100),
+            "cli.backup.save.time": SimpleNamespace(sleep=self._sleep),
+            "cli.backup.save.note": _ignore,
+            "node.admin.backup.wait_for_callback": _wait_for_callback,
+            "node.admin.peer_client.wait_for_callback": _wait_for_callback,
+            "storage.backup.archive.secrets": SimpleNamespace(randbits=workload.random.getrandbits),
+            "storage.state.store.BackupCopy": _MemoryCopy,
+        }.items():
+            self._world.cleanup.enter_context(patch(f"raftcache.{name}", replacement))
+        self._thread = self._world.cleanup.enter_context(ThreadPoolExecutor(1, "backup save"))
+        self._world.cleanup.callback(self._outcomes.put, CancelledError())
+
+    def run(self, archive: BackupArchive) -> Steps:
+        """Saves the cluster into `archive`, or resumes that. Raises: whatever `save_backup` raises."""
+        command = self._thread.submit(save.save_backup, archive, TARGET, resume=archive.exists())
+        command.add_done_callback(lambda _: self._steps.put(None))
+        while (step := self._steps.get()) is not None:
+            self._outcomes.put((yield step))
+        command.result()
+
+    # --- In the command's thread --------------------------------------------------------------------------------------
+
+    def cluster(self) -> admin_pb2.GetClusterResponse:
+        return self.call_with_retries("GetCluster", None, admin_pb2.GetClusterResponse)
+
+    def call_with_retries(self, name: str, request: Any, response: type) -> Any:
+        for _ in range(ATTEMPTS_MAX):
+            self._sleep(0.02)
+            outcome = self._wait(partial(self._call, name, request))
+            if isinstance(outcome, response):
+                return outcome
+            if outcome.definite and not outcome.retryable and not isinstance(outcome, DeadlineExpired):
+                raise outcome
+        raise CliError("no node responds", code=ExitCode.UNAVAILABLE)
+
+    def _sleep(self, seconds: float) -> None:
+        self._wait(self._workload.pause(int(2_000 * seconds)))
+
+    def _wait(self, step: Step) -> Any:
+        """Lets the world run until `step` has an outcome, and returns that. Raises: `CancelledError` if the world ends."""
+        self._steps.put(step)
+        if isinstance(outcome := self._outcomes.get(), CancelledError):
+            raise outcome
+        return outcome
+
+    # --- In the world's thread ----------------------------------------------------------------------------------------
+
+    def _call(self, name: str, request: Any, done: Done) -> None:
+        """Makes one admin call at a random node. `done` gets the response or the error."""
+        world = self._world
+        world.after(ATTEMPT_NS, partial(done, DeadlineExpired("no response")), kind=EventKind.CLIENT)
+        if members := [node for node in world.reachable() if node.engine is not None]:
+            node = self._workload.random.choice(members)
+            world.after(0, lambda: self._resume(node, self._serve(node, name, request), done, None), node=node)
+
+    async def _serve(self, node: SimulatedNode, name: str, request: Any) -> Any:
+        if name == "GetCluster":
+            peers = [each for each in self._world.nodes.values() if self._world.connected(node.node, each.node)]
+            metadata = node.server.require_engine().metadata
+            statuses = {
+                each.node: each.server.status() for each in peers if each.engine and each.node in metadata.nodes
+            }
+            return cluster_message(cluster_info(metadata, statuses))
+        service = BackupService(ClusterAdmin(node.server), SimpleNamespace(always_enabled=False))
+        return await METHODS[name](service, request)
+
+    def _resume(self, node: SimulatedNode, call: Coroutine[Step, Any, Any], done: Done, outcome: object) -> None:
+        """Runs an admin call until it waits again, as a task of asyncio would."""
+        resume = partial(self._resume, node, call, done)
+        try:
+            start = call.throw(outcome) if isinstance(outcome, RaftCacheError) else call.send(outcome)
+        except StopIteration as end:
+            done(end.value)
+        except RaftCacheError as error:
+            done(error)
+        else:
+            start(lambda outcome: self._world.after(0, partial(resume, outcome), node=node))
+
+
+class _MemoryCopy(BackupCopy):
+    """A node's copy of a simulated database for a backup. It needs no real file and no child process."""
+
+    def __init__(self, directory: str) -> None:
+        self._disk = SimulatedDisk(random.Random(0))
+        self._pages = self._disk.open("/copy", create=True)
+        self._stream = b""
+
+    def append(self, block: bytes) -> None:
+        self._pages.pwrite(block, self._pages.size())
+
+    def read(self, offset: int) -> bytes:
+        self._stream = self._stream or b"".join(pack(read_commit(self._disk, "/copy", None)[1]))
+        return self._stream[offset : offset + READ_BYTES]
+
+    def close(self) -> None:
+        pass
+
+
+@types.coroutine
+def _wait_for_callback(start: Step) -> Steps:
+    return (yield start)
+
+
+def _run_in_turn(tasks: Iterable[Callable[[], None]], *, threads: int) -> None:
+    for task in tasks:
+        task()
+
+
+def _ignore(*_: object, **__: object) -> None:
+    pass
