@@ -92,9 +92,9 @@ class EngineSettings:
     """
     snapshots_out_max: int = 2
     """The most snapshots that this node sends at a time. Reading and sending a snapshot slows requests down."""
-    split_batch_bytes: int = 512 << 10
-    """The cost (see `CopyTracker`) of the records that a split copies in one batch: some 500 small ones, which take a
-    replica about 2 ms.
+    split_batch_bytes: int = 128 << 10
+    """The cost (see `CopyTracker`) of the records that a split copies in one batch: some 120 small ones. Requests
+    of all shards wait behind a batch, so a larger one raises their p99.
     """
     sync_inline_below_ns: int = 1_000_000
     """An fdatasync whose running mean is below this runs on the event loop. A hop to a thread costs 50 us, and 500 us

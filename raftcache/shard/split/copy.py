@@ -41,7 +41,7 @@ from raftcache.statemachine.split import CopyBatch
 
 LAST_STEP_BATCHES: Final = 2
 """The last step begins when the changed records fit into this many batches (`EngineSettings.split_batch_bytes`)."""
-SLOW_WRITES_BATCHES: Final = 256
+SLOW_WRITES_BATCHES: Final = 1024
 """Writes are slowed at the latest when the changed records fill this many batches. Their keys then take some 20 MB."""
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
 """The split is aborted when the changed records fill this many batches, as they may while a child does not respond."""
