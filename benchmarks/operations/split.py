@@ -110,7 +110,9 @@ def measure_pause(cluster: Cluster, options: argparse.Namespace) -> None:
         def begin(seconds: float) -> list[Future[LoadResult]]:
             return [pool.submit(offer, addresses, PUT, bodies, options.rate, seconds) for addresses, bodies in loads]
 
-        for seconds in (options.seconds / 2, options.seconds):  # The first round lets the fill's checkpoints end.
+        # The first round lets the fill's checkpoints end. The second is long, because the p99 depends on the flushes of
+        # the memtable, and at the default rate those are half a minute apart.
+        for seconds in (options.seconds / 2, 4 * options.seconds):
             before = [each.result() for each in begin(seconds)]
         disk_before = [usage.disk_bytes(node.data) for node in cluster.nodes]
         running_loads = begin(SECONDS_MAX)
