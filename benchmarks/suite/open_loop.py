@@ -70,6 +70,9 @@ class OpenLoad(UnaryLoad):
 
     def _send_more(self, target: Target, ended: int, now_ns: int) -> None:
         self.send_due(now_ns)
+        for other in self.targets:
+            if other is not target:
+                other.flush()
 
     def _sent_all(self) -> bool:
         return self._due_ns >= self._end_ns or any(target.lost is not None for target in self.targets)
