@@ -25,8 +25,10 @@ class CopyBatch:
     """One step of a split's copy: some records of the shard, divided between its two children by their slots."""
 
     def __init__(self, table: KeyTable, tracker: CopyTracker, at: Slot, bytes_max: int = 1 << 40) -> None:
-        """Creates an empty batch for copying `table`. `at` is the first slot of the second child. No call adds
-        more than a cost of `bytes_max` (see `CopyTracker`) and one record.
+        """Creates an empty batch for copying `table`. `at` is the first slot of the second new shard.
+
+        `add_changed` and `add_next` each stop with the record that reaches `bytes_max`, if not sooner. A record counts
+        as its size plus `RECORD_COST_BYTES`.
         """
         self.parts = (CopiedRecords([], []), CopiedRecords([], []))
         """The records for the first and for the second child."""

@@ -103,10 +103,11 @@ def is_started(child: ShardMetadata) -> bool:
 
 
 def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
-    """Returns the next step of a new shard's leader: once every replica has responded, it lists them all as voters.
+    """Returns the next step of a new shard's leader. It waits until every replica has responded, and then lists them
+    all as voters in the cluster metadata.
 
-    A node creates a replica of a new shard only while it is not listed as a voter. The group holds no data until then,
-    so a replica that was created twice has lost nothing.
+    Once the metadata lists a replica as a voter, its node never creates it anew, even after losing its files. The copy
+    begins only then, so no replica that has held records starts again empty.
     """
     if is_started(child):
         return WaitStep("the copy of its records")

@@ -373,9 +373,9 @@ class _Planner:
         )
 
     def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
-        """Returns whether moving the shard's replica from `source` to a separate host in one of `domains` (zones and
-        racks) would make it share fewer failure domains with the other voters. Only the first `known` fields of
-        `DomainOverlap` are compared.
+        """Returns whether the shard's replica on `source` would share fewer failure domains with the other voters if it
+        had a host to itself in one of `domains` (zones and racks). `known` is the number of levels to compare, in the
+        order host, zone, rack.
         """
         others = [self._localities[node] for node in shard.voters if node != source]
         here = domain_overlap(self._localities[source], others)[:known]

@@ -105,7 +105,7 @@ class SplitPlan:
 
 
 def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObservations, now_ms: int) -> SplitPlan:
-    """Returns the next automatic split, if one is due, and the notices about those that are needed and impossible.
+    """Returns the next automatic split, if one is due, and notices about shards that need a split but cannot get one.
 
     `cluster` is the balancer's view of `metadata`, and `now_ms` is the wall-clock time.
     """
@@ -197,10 +197,12 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
 
 
 def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the nodes among `receivers` that lead no shard, and that should get one to lead through a split.
+    """Returns the nodes that justify a split because they lead no shard. Only `receivers` count, which are the nodes
+    that can take a new shard.
 
     The list is empty if the balancing of replicas or leaders is off, or if there are already `SHARDS_PER_NODE_MAX`
-    shards per receiver. With at least one shard per receiver, it is also empty until the balancer has finished.
+    shards per receiver. If there are enough shards for all receivers, the balancer first tries to move one, and the
+    list is empty until it has finished.
     """
     shards, settings = _data_shards(cluster), cluster.settings
     if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):

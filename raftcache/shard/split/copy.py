@@ -196,8 +196,10 @@ class ShardCopy:
         self.advance()
 
     def advance(self) -> None:
-        """Continues the copy, unless a batch or the command to close the shard is in flight. It also resumes writes
-        that have been paused for too long. Errors, such as a damaged record, go to the node's supervisor of replicas.
+        """Continues the copy, unless a batch or the command to close the shard is in flight.
+
+        The last step of the copy holds back the clients' writes. If that step takes too long, this method lets them go
+        on. Errors, such as a damaged record, go to the node's supervisor of replicas.
         """
         if not self.is_started or self._gate.is_removed or self._is_closing or not self.is_current:
             return

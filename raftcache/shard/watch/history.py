@@ -91,8 +91,8 @@ class WatchHistory:
 
     @property
     def revision(self) -> int:
-        """The revision up to which the history has all changes: that of the newest change, or the one at which a split
-        has opened or closed the shard.
+        """The revision up to which the history is complete. Each change advances it, and so does a split that opens or
+        closes the shard.
         """
         ownership = self.machine.ownership
         if ownership.phase is ShardPhase.CLOSED:

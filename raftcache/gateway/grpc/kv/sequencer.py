@@ -182,5 +182,7 @@ def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
 
 
 def _new_attempt(refused: Request) -> Request:
-    """Returns a request that repeats the `refused` write, which has no session, at the shard that owns its slot."""
+    """Returns a copy of a write that a closed shard has refused, addressed to the shard that now owns its slot. The
+    `refused` write must not belong to a session.
+    """
     return Request(refused.token, refused.operation, refused.slot, refused.deadline_ns, traceparent=refused.traceparent)

@@ -182,8 +182,9 @@ class Dispatcher:
             self._gateway.node.submit(requests, self)
 
     def _drop_queues_of_closed_shards(self) -> None:
-        """Forgets the write queues and sessions of the shards that a split has closed, and routes the writes that wait
-        there again. Writes in flight keep their session.
+        """Removes the write queue of each shard that a split has closed, and routes its unsent writes to the new
+        shards. A write that was already sent stays in its session with the closed shard, so that a retry is applied
+        once.
         """
         for key, queue in list(self._write_queues.items()):
             if not self._gateway.routes.owns_slots(queue.shard):

@@ -162,7 +162,9 @@ class CloseShard(SplitOperation):
     """The log index as of which the children were found to hold exactly the shard's records."""
 
     def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
-        """Closes the shard if this is the first command after the log index `after`, and the split was not aborted."""
+        """Closes the shard if the split was not aborted, and no other command has entered the log since the copy was
+        found to be complete. Otherwise nothing changes, and the result reports a failure.
+        """
         follows = index == self.after + 1 and position == 0
         closes = ownership.phase is ShardPhase.OPEN and self.split > ownership.aborted_split and follows
         if closes:
