@@ -129,7 +129,6 @@ def test_trimmed_history_of_the_parent_is_compacted() -> None:
     assert "COMPACTED" == watching(nodes[FOLLOWER], position=position).last.error.reason
 
 
-@pytest.mark.long
 def test_split_does_not_start_a_watcher_that_waits_for_another_shard() -> None:
     """A new watcher gets no event before it has the revisions of all shards, and then gets each once."""
     nodes = cluster()
