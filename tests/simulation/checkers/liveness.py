@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.quorum import majority_of
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request
@@ -60,6 +61,9 @@ def heal_a_majority(world: World) -> int:
         return shards if _catalog_committed(world) else [CATALOG_SHARD, *shards]
 
     took = run_until(world, lambda: not waiting(), bound_ms=BOUND_MS)
+    if took < 0 and not world.problems and (refill_ms := _refill_ms(world)):
+        more = run_until(world, lambda: not waiting(), bound_ms=refill_ms)
+        took = -1 if more < 0 else BOUND_MS + more
     if took < 0 and not world.problems:
         excused = [
             each for each in (CATALOG_SHARD, *world.splits.needed()) if _needs_an_absent_state(each, core, world)
@@ -73,6 +77,23 @@ def heal_a_majority(world: World) -> int:
         else:
             world.checker.count("shards that needed the state of an absent node")
     return took
+
+
+def _refill_ms(world: World) -> int:
+    """Returns the further time that damaged logs need in a world in which they fetch only one entry in each tick, and
+    the time for an election after that. It is 0 in other worlds, and if no log is known to lack entries.
+    """
+    settings = world.plan.settings
+    engines = [engine for node in world.healed if (engine := world.nodes[node].engine) is not None]
+    missing = [
+        max(0, floor[1] - replica.raft.last_index)
+        for engine in engines
+        for replica in engine.replicas.values()
+        if (floor := replica.raft.vote_floor) is not None and floor[1] != OPEN_END
+    ]
+    if settings.committed_bytes_per_ready > 1 or not missing:
+        return 0
+    return 2 * max(missing) * settings.tick_ns // MS + BOUND_MS // 2
 
 
 def choose_core(world: World) -> frozenset[NodeId]:

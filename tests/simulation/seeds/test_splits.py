@@ -91,6 +91,12 @@ def test_a_split_that_waits_for_a_lost_node_lets_its_shard_heal() -> None:
     assert [] == verdict.problems
 
 
+@pytest.mark.long
+def test_a_parent_whose_logs_are_all_damaged_serves_again() -> None:
+    """All replicas of a shard that is being split refill 140 entries, one in each tick, and then elect a leader."""
+    assert [] == run(1798490857, draw_plan(1798490857, budget="scattered", splits=True)).problems
+
+
 @pytest.mark.slow
 def test_failed_sync_of_a_new_child_ends_the_process() -> None:
     """A sync that fails while a node creates a child's state ends the process, and raises nothing into the engine."""
