@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks.load.loader import LoadResult, Requests, connected, measured
 from benchmarks.load.messages import framed
-from benchmarks.measure import usage
+from benchmarks.measure import perf, usage
 from benchmarks.measure.statistics import percentile
 from benchmarks.measure.systems import CALL_SECONDS, GET, PUT, SHARD, Raftcache
 from benchmarks.run import TOP, say, scratch_directory
@@ -149,6 +149,14 @@ def busiest_cpu_us(cluster: Cluster, path: str, options: argparse.Namespace) -> 
     before = [usage.cpu_seconds(pid) for pid in pids]
     result = offer(addresses, path, bodies, 4 * options.rate, options.seconds)
     spent = [usage.cpu_seconds(pid) - seconds for pid, seconds in zip(pids, before, strict=True)]
+    if options.profile:
+        recorded = cluster.nodes[0].data.with_name("perf.data")
+        with perf.recording([pids[spent.index(max(spent))]], recorded):
+            offer(addresses, path, bodies, 4 * options.rate, GROWTH_WINDOW_SECONDS)
+        profile = perf.read(recorded)
+        shares = [(perf.KINDS[kind], share) for kind, share in profile.kinds.items()] + profile.hottest(6)
+        say(f"{path}, CPU seconds of each node: {' '.join(f'{each:.1f}' for each in spent)}")
+        say("  the busiest: " + ", ".join(f"{name} {share:.1f} %" for name, share in shares))
     return 1e6 * max(spent) / len(result.latencies_ns)
 
 
@@ -176,6 +184,8 @@ def measure_growth(cluster: Cluster, options: argparse.Namespace) -> None:
     say(
         f"{len(shards)} shards, led by {leaders} nodes, {changed - began:.0f} s after the join; {failed} of {sent:,} puts failed"
     )
+    groups = {frozenset(replica.node for replica in shard.replicas) for shard in shards}
+    say(f"the shards lie on {len(groups)} different sets of nodes")
     for name, path in (("put", PUT), ("get", GET)):
         after = busiest_cpu_us(cluster, path, options)
         say(
@@ -190,6 +200,7 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=1000, help="size of each of its values (default 1,000)")
     parser.add_argument("--rate", type=int, default=500, help="puts a second for each shard (default 500)")
     parser.add_argument("--seconds", type=float, default=30.0, help="duration of a sample (default 30)")
+    parser.add_argument("--profile", action="store_true", help="profile the busiest node of `growth` with perf")
     options = parser.parse_args()
     for part, measure, shards in (("pause", measure_pause, 2), ("growth", measure_growth, 0)):
         if options.only in (None, part):
