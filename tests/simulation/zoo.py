@@ -1367,7 +1367,7 @@ def closed_shard_scanned(patch: Patches) -> None:
 
 @_bug("a child that is not open returns an empty page to a scan", "a client with a new map misses keys", "splits")
 def filling_shard_scanned(patch: Patches) -> None:
-    patch.set(Router, "_keep_until_open", lambda self, shard, waiting: waiting)
+    patch.set(Router, "_keep_until_open", lambda self, shard, waiting, now_ns: waiting)
     _scan_as_empty(patch, ShardPhase.FILLING)
 
 
