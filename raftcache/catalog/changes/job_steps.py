@@ -472,15 +472,18 @@ class JobStepper:
         return ""
 
     def _follow_split(self, job: Job, spec: SplitSpec) -> Job:
-        """Marks a running split as cancelled if one of its nodes has long been down, full or stuck, so that the split
-        does not block the healing of that node's shards. Returns the job, which stays open until the shard's leader has
-        finished or aborted the split.
+        """Marks a running split as cancelled if one of its nodes has long been down, full or stuck, or is down and
+        leaving the cluster. The split would otherwise block the healing of that node's shards. Returns the job, which
+        stays open until the shard's leader has finished or aborted the split.
         """
+        conditions, nodes = self._conditions, self.metadata.nodes
         gone = [
             placed.node
             for shard in self.metadata.shards_of_job(job)
             for placed in shard.replicas
-            if placed.node in self._conditions.gone or placed.node in self._conditions.dead
+            if placed.node in conditions.gone
+            or placed.node in conditions.dead
+            or (placed.node not in conditions.live and nodes[placed.node].state is NodeState.LEAVING)
         ]
         if not gone or job.state is JobState.CANCELLING:
             return job

@@ -18,6 +18,7 @@ from raftcache.catalog.jobs import (
     DrainSpec,
     JobSpec,
     JobState,
+    ReplaceSpec,
     ReplicaChangeSpec,
     SplitSpec,
 )
@@ -140,6 +141,14 @@ def test_lost_node_ends_the_attempt_through_the_leader() -> None:
     marked = step(running, down=3, gone={3})
     assert (True, running.shards.keys()) == (split_of(marked).cancelled, marked.shards.keys())
     assert JobState.QUEUED is abort(marked).jobs[JOB].state
+
+
+@pytest.mark.parametrize("spec", [ReplaceSpec(NodeId(3), NodeId(4)), DecommissionSpec((NodeId(3),))])
+def test_split_does_not_wait_for_a_dead_node_that_is_leaving(spec: JobSpec) -> None:
+    """The attempt ends at once, so that the parent's replica there can be rebuilt. A live node lets the split end."""
+    leaving = submit(step(submit(cluster(joined=1))), spec)
+    assert not split_of(step(leaving)).cancelled
+    assert split_of(step(leaving, down=3)).cancelled
 
 
 def test_lost_node_of_a_child_ends_the_attempt_too() -> None:
