@@ -11,7 +11,7 @@ from functools import partial
 
 from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
-from faults.system.cluster import LAG_UNDER_LOAD
+from faults.system.cluster import LAG_UNDER_LOAD, is_needed
 from faults.system.disks import Loop
 from faults.system.failpoints import MEMBERSHIP_POINTS, ORDINARY_POINTS, SNAPSHOT_POINTS
 from faults.system.processes import Node, became_true
@@ -63,7 +63,8 @@ async def heal(context: NemesisContext) -> AsyncIterator[str]:
 
 
 def _holds_nothing(node: int, info: admin_pb2.GetClusterResponse) -> bool:
-    return all(replica.node != node for shard in info.shards for replica in shard.replicas)
+    """Returns whether no needed shard has a replica on the node. A shard that a split has closed is not healed."""
+    return all(replica.node != node for shard in filter(is_needed, info.shards) for replica in shard.replicas)
 
 
 def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:

@@ -157,7 +157,7 @@ class Cluster:
     async def serving_shards(self) -> list[int]:
         """Returns the catalog and the shards that own slots, or only the catalog if no node responds."""
         try:
-            return [each.shard for each in (await self.info()).shards if _is_needed(each)] or [0]
+            return [each.shard for each in (await self.info()).shards if is_needed(each)] or [0]
         except ClusterUnavailable:
             return [0]
 
@@ -214,7 +214,7 @@ class Cluster:
             return f"{len(info.shards)} shards of {self.shards + 1} are known"
         if splits := [job for job in info.jobs if job.kind == "split"]:
             return f"job {splits[0].id} ({splits[0].what}) waits for {splits[0].note}"
-        for shard in filter(_is_needed, info.shards):
+        for shard in filter(is_needed, info.shards):
             if not shard.leader:
                 return f"shard {shard.shard} has no leader"
             for replica in shard.replicas:
@@ -390,6 +390,6 @@ class Cluster:
                 await process.wait()
 
 
-def _is_needed(shard: admin_pb2.Shard) -> bool:
+def is_needed(shard: admin_pb2.Shard) -> bool:
     """Returns whether the shard is the catalog or owns slots. One that a split is filling, or has closed, does not."""
     return not shard.shard or bool(shard.ranges)
