@@ -22,7 +22,7 @@ CAUGHT_BY = {
     "open_before_close": (0, "split: two owners"),
     "opened_again": (0, "checkpoint"),
     "revision_of_newest_record": (0, "split: going back"),
-    "whole_share_inherited": (0, "quota exceeded"),
+    "whole_share_inherited": (0, "lent twice"),
     "session_write_routed_by_slot": (0, "split: unknown outcome"),
     "closed_shard_refuses_retries": (0, "exactly once"),
     "retry_refused_by_map": (0, "exactly once"),
