@@ -377,3 +377,37 @@ def test_snapshot_reopens_an_idle_environment(home: Home) -> None:
     assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
 
     assert FIRST == replica.snapshot().meta
+
+
+ON_A_FULL_DISK = """
+import contextlib, os, sys
+from raftcache.storage.lmdb.state import lmdb_state_store
+from raftcache.storage.state.engine import StateLost
+from tests.framework.storage.state_driver import write_first_state
+
+def create():
+    with contextlib.closing(lmdb_state_store(sys.argv[1] + "/replica", post=lambda callback: callback())) as store:
+        store.open()
+        try:
+            store.bootstrap(write_first_state)
+        except StateLost:
+            return "refused"
+        return "created"
+
+with open(sys.argv[1] + "/ballast", "wb", buffering=0) as ballast:
+    ballast.write(bytes(8 << 20))
+print(create())
+os.remove(ballast.name)
+print(create())
+"""
+
+
+def test_state_is_refused_on_a_full_disk_and_created_later(tmp_path: Path) -> None:
+    """LMDB writes its lock file through a memory map, which must not end the process with SIGBUS on a full disk."""
+    mount = 'mount -t tmpfs -o size=4m tmpfs "$0" && exec "$@"'
+    on_small_disk = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, str(tmp_path)]
+    if subprocess.run([*on_small_disk, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot mount a small file system, so a full disk is NOT tested")
+    program = [sys.executable, "-c", ON_A_FULL_DISK, str(tmp_path)]
+    done = subprocess.run([*on_small_disk, *program], capture_output=True, text=True, check=False)
+    assert (0, ["refused", "created"]) == (done.returncode, done.stdout.split()), done.stderr
