@@ -90,8 +90,10 @@ class BackgroundTask:
             continuation()
 
         # Posted before `cancel` returns, so that a loop whose jobs were all cancelled may close at once.
-        post(deliver)
-        self._ended.set()
+        try:
+            post(deliver)
+        finally:
+            self._ended.set()
 
 
 TaskFunction = Callable[[BackgroundTask], Continuation]

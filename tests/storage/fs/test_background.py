@@ -1,5 +1,6 @@
 """Background tasks: the outcome is delivered once on the event loop, or never after a cancel."""
 
+import asyncio
 import threading
 
 import pytest
@@ -95,3 +96,17 @@ def test_task_that_was_cancelled_by_itself_is_not_told_of_again(loop: Loop) -> N
     loop.drain()
 
     assert heard == []
+
+
+def test_cancel_returns_if_the_outcome_could_not_be_posted() -> None:
+    """A closed event loop refuses callbacks. The task has ended all the same, so nobody may wait for it."""
+    closed = asyncio.new_event_loop()
+    closed.close()
+    task = BackgroundTask()
+    with pytest.raises(RuntimeError, match="closed"):
+        task.run(lambda task: do_nothing, closed.call_soon_threadsafe)
+
+    cancelling = threading.Thread(target=task.cancel, daemon=True)
+    cancelling.start()
+    cancelling.join(10)
+    assert not cancelling.is_alive()

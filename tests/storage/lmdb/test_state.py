@@ -383,10 +383,10 @@ ON_A_FULL_DISK = """
 import contextlib, os, sys
 from raftcache.storage.lmdb.state import lmdb_state_store
 from raftcache.storage.state.engine import StateLost
-from tests.framework.storage.state_driver import write_first_state
+from tests.framework.storage.state_driver import Loop, write_first_state
 
 def create():
-    with contextlib.closing(lmdb_state_store(sys.argv[1] + "/replica", post=lambda callback: callback())) as store:
+    with contextlib.closing(lmdb_state_store(sys.argv[1] + "/replica", post=Loop().post)) as store:
         store.open()
         try:
             store.bootstrap(write_first_state)
@@ -409,5 +409,5 @@ def test_state_is_refused_on_a_full_disk_and_created_later(tmp_path: Path) -> No
     if subprocess.run([*on_small_disk, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this user cannot mount a small file system, so a full disk is NOT tested")
     program = [sys.executable, "-c", ON_A_FULL_DISK, str(tmp_path)]
-    done = subprocess.run([*on_small_disk, *program], capture_output=True, text=True, check=False)
+    done = subprocess.run([*on_small_disk, *program], capture_output=True, text=True, check=False, timeout=60)
     assert (0, ["refused", "created"]) == (done.returncode, done.stdout.split()), done.stderr
