@@ -59,6 +59,11 @@ MAP_BYTES_FLOOR = 256 << 20
 PIPE_BYTES = 1 << 20
 """LMDB writes copies in pieces of this size; a pipe as large saves the copying thread most of its wake-ups."""
 
+LOCK_FILE = "lock.mdb"
+"""The file in which LMDB lists the readers of an environment. It has a header, and a cache line for each reader."""
+LOCK_HEADER_BYTES = 192
+READER_SLOT_BYTES = 64
+
 
 @dataclass(slots=True, frozen=True)
 class LmdbConfig:
@@ -132,6 +137,7 @@ class LmdbRecords:
         try:
             path = directory / DATA_FILE
             self._map_bytes = _choose_map_bytes(config, path.stat().st_size if path.exists() else 0)
+            _allocate_lock_file(directory, config.readers_max)
             self._environment: lmdb.Environment = lmdb.open(
                 os.fspath(directory),
                 map_size=self._map_bytes,
@@ -506,6 +512,21 @@ def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int)
         # Reading a few keys too many in C is faster than testing each key in Python.
         keys = list(islice(cursor.iternext(keys=True, values=False), most)) if cursor.set_range(lo) else []
     return keys[: bisect_left(keys, hi)]
+
+
+def _allocate_lock_file(directory: Path, readers: int) -> None:
+    """Gives the lock file of the closed LMDB environment in `directory` its disk blocks, for so many `readers`.
+
+    LMDB would create a sparse file and write it through a memory map. On a full disk that ends the process with SIGBUS.
+
+    Raises: `OSError` if the disk is full.
+    """
+    directory.mkdir(0o700, exist_ok=True)
+    descriptor = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        os.posix_fallocate(descriptor, 0, LOCK_HEADER_BYTES + readers * READER_SLOT_BYTES)
+    finally:
+        os.close(descriptor)
 
 
 def _state_lost_error(directory: Path, action: str, error: Exception) -> StateLost:

@@ -26,11 +26,6 @@ POLL_SECONDS = 0.05
 QUICK_BYTES_MAX = 1 << 20
 """The largest state that is verified without a child process. That takes up to 40 ms, and starting one takes 170 ms."""
 
-LOCK_FILE = "lock.mdb"
-"""The file in which LMDB lists the readers of an environment. It has a header, and a cache line for each reader."""
-LOCK_HEADER_BYTES = 192
-READER_SLOT_BYTES = 64
-
 
 def lmdb_state_store(
     directory: str,
@@ -57,20 +52,6 @@ def lmdb_state_store(
     )
 
 
-def _allocate_lock_file(directory: str, readers: int) -> None:
-    """Gives the lock file of the closed LMDB environment in `directory` its disk blocks, for so many `readers`.
-
-    LMDB would create a sparse file and write it through a memory map. On a full disk that ends the process with SIGBUS.
-
-    Raises: `OSError` if the disk is full.
-    """
-    descriptor = os.open(f"{directory}/{LOCK_FILE}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        os.posix_fallocate(descriptor, 0, LOCK_HEADER_BYTES + readers * READER_SLOT_BYTES)
-    finally:
-        os.close(descriptor)
-
-
 class LmdbEngine:
     """The `StateEngine` of production, which keeps the database that a replica serves from in an LMDB environment."""
 
@@ -91,7 +72,6 @@ class LmdbEngine:
                 restore_root(descriptor, root)
             finally:
                 os.close(descriptor)
-        _allocate_lock_file(directory, self._config.readers_max)
         self._records = LmdbRecords(Path(directory), self._config)
         return self._records
 
