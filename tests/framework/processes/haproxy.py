@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.framework.deploy_tools import DEPLOY
 from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
+from tests.framework.processes.programs import program
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,7 @@ def haproxy(cluster: Cluster, authority: Path | None = None) -> Iterator[Haproxy
         text = text.replace(old, new)
     path = cluster.root / "haproxy.cfg"
     path.write_text(f"{text}global\n    stats socket ipv4@127.0.0.1:{proxy.stats_port}\n")
-    with subprocess.Popen(["haproxy", "-dW", "-db", "-f", path]) as process:
+    with subprocess.Popen([program("haproxy"), "-dW", "-db", "-f", path]) as process:
         try:
             wait_until(lambda: process.poll() is not None or bool(proxy.servers()), "HAProxy to listen")
             assert process.poll() is None, "HAProxy has ended"
