@@ -347,11 +347,15 @@ class StateStore:
 
     def wants_checkpoint(self) -> bool:
         """Returns whether the database waits for a checkpoint so that it can be closed while it is idle."""
-        return self._records is not None and self._live.wants_to_close()
+        return self._may_close() and self._live.wants_to_close()
 
     def needs_to_grow(self) -> bool:
         """Returns whether the database nears a size limit that only `checkpoint_now` can raise."""
-        return self._records is not None and not self._copying and self._live.needs_to_grow()
+        return self._may_close() and self._live.needs_to_grow()
+
+    def _may_close(self) -> bool:
+        """Returns whether the database is open, and no background reader pins a commit of its own in it."""
+        return self._records is not None and not self._readers
 
     def needs_compaction(self) -> bool:
         """Returns whether so much of the database's file is unused that replacing it by a snapshot of itself pays."""

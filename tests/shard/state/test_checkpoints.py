@@ -18,7 +18,7 @@ from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.storage.state.store import OnDone, StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaWrite, WalConfig
-from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.fakes.state import EngineProfile, PagedEngine, simulated_state_store
 from tests.framework.nodes import cluster as nodes_module
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, value
@@ -203,6 +203,23 @@ def test_idle_database_gets_the_checkpoint_that_lets_it_close(monkeypatch: pytes
     assert node.replica().state.wants_checkpoint()
     nodes.tick(2)
     assert not node.replica().state.wants_checkpoint()
+
+
+@pytest.mark.parametrize("request_name", ["wants_checkpoint", "needs_to_grow"])
+def test_database_that_is_being_read_asks_for_no_checkpoint(request_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A database cannot be closed or reopened while it is read, so checkpoints for that would follow without end."""
+    nodes = InProcessCluster(1)
+    replica = nodes.lead().replica()
+    assert replica.machine is not None
+    replica.machine.flush()
+    monkeypatch.setattr(PagedEngine, "wants_to_close", lambda self: True)
+    monkeypatch.setattr(PagedEngine, "needs_to_grow", lambda self: True)
+    asks = getattr(replica.state, request_name)
+
+    replica.state.begin_live_verification(lambda error: None)
+    assert not asks()
+    nodes.run()
+    assert asks()
 
 
 @pytest.mark.slow
