@@ -62,6 +62,10 @@ class Crashed(BaseException):
     """
 
 
+WALL_START_MS = 1_000_000_000
+"""The wall time at which a simulation begins. No run sets a clock back by as much: Linux has no time before 1970."""
+
+
 class SimulatedClock:
     """A node's monotonic clock and wall clock, both derived from the world's time. The monotonic one may run fast or
     slow.
@@ -124,7 +128,7 @@ class SimulatedNode:
         self.disk.before_step = self.checkpoints.before_disk_operation
         drift = world.plan.clock_drift_percent
         speed_percent = 100 + random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
-        self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
+        self.clock = SimulatedClock(world, WALL_START_MS + 77_000 * node, speed_percent)
         self.generation = 0
         """Grows by one at each start and each end of a process, so that events of an ended process can be dropped."""
         self.server: Node | None = None
