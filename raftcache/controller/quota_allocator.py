@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftcache.controller.quota_shares import QuotaClaim, apportion, ideal_shares, next_shares
+from raftcache.controller.quota_shares import QuotaClaim, SlotRanges, first_share, ideal_shares, next_shares
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.cache.namespace_usage import (
@@ -148,7 +148,7 @@ class QuotaAllocator:
         """Ends the round and allocates quota, once all shards have reported or all nodes have responded."""
         if round_ is not self._round or round_.allocating or (round_.awaited and len(round_.reports) < round_.shards):
             return
-        slots = {shard: sum([hi - lo for lo, hi in ranges]) for shard, ranges in self._registry.owners.items()}
+        slots: dict[ShardId, SlotRanges] = dict(self._registry.owners)
         reports = newest_by_shard([report for report in round_.reports if report.shard in slots])
         if len(reports) == len(slots) or not round_.awaited:
             round_.allocating = True
@@ -165,11 +165,11 @@ class QuotaAllocator:
         else:
             self._round = None
 
-    def _allocate(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport]) -> Iterator[bool]:
+    def _allocate(self, slots: dict[ShardId, SlotRanges], reports: dict[ShardId, ReplicaUsageReport]) -> Iterator[bool]:
         """Computes new quota shares from the shards' usage `reports`, and sends them to the shards whose shares or
         namespaces are out of date.
 
-        `slots` has the number of hash slots that each shard owns. It is a generator that yields True wherever the event
+        `slots` has the ranges of hash slots that each shard owns. It is a generator that yields True wherever the event
         loop should run. A pause does no harm, because an allocation replaces only the one that was reported.
         """
         listed = self._registry.metadata.namespaces
@@ -216,8 +216,11 @@ class _QuotaSplit:
     allocation.
     """
 
-    def __init__(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport], *, settled: bool) -> None:
-        self._slots = list(slots.values())
+    def __init__(
+        self, slots: dict[ShardId, SlotRanges], reports: dict[ShardId, ReplicaUsageReport], *, settled: bool
+    ) -> None:
+        self._ranges = list(slots.values())
+        self._slots = [sum([hi - lo for lo, hi in ranges]) for ranges in self._ranges]
         self._holdings = [reports[shard].namespaces if shard in reports else {} for shard in slots]
         self._complete = len(reports) == len(slots)
         self._settled = settled
@@ -256,11 +259,11 @@ class _QuotaSplit:
             return [UNLIMITED] * len(claims)
         if self._settled:
             return next_shares(limit, claims, evicts=evicts)
-        if self._complete and limit not in known:
+        is_new = set(known) == {UNLIMITED} and not any(claim.used for claim in claims)
+        if self._complete and limit not in known and not is_new:
             return ideal_shares(limit, claims, evicts=evicts)
         # Without current reports from all shards, each one keeps its proportion of the limit.
-        parts = apportion(limit, self._slots)
         return [
-            part if old == UNLIMITED else claim.share * limit // old
-            for part, old, claim in zip(parts, known, claims, strict=True)
+            first_share(limit, ranges) if old == UNLIMITED else claim.share * limit // old
+            for ranges, old, claim in zip(self._ranges, known, claims, strict=True)
         ]

@@ -8,8 +8,14 @@ Invariant: a shard gets only quota that others have given up in an earlier step.
 the limit, whichever shards a step reaches.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
+
+from raftcache.statemachine.model.slots import SLOT_COUNT
+
+SlotRanges = Sequence[tuple[int, int]]
+"""The hash slots of one shard, as ranges `(lo, hi)` with `hi` excluded."""
 
 MARGIN_PARTS: Final = 16
 """In a namespace that evicts, a shard asks for its usage plus 1/16 as headroom. More would waste cache space in shards
@@ -35,6 +41,15 @@ class QuotaClaim:
     """
     exhausted: bool = False
     """Whether the shard has nothing left to evict, so that it cannot give back the quota that it uses."""
+
+
+def first_share(limit: int, ranges: SlotRanges) -> int:
+    """Returns the share of a namespace's new byte or key `limit` for the shard that owns the slots in `ranges`.
+
+    It rounds at the ends of the ranges, so the shares add up to the limit even if a split happens after only some of
+    the shards have got theirs.
+    """
+    return sum([limit * hi // SLOT_COUNT - limit * lo // SLOT_COUNT for lo, hi in ranges])
 
 
 def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.controller.quota_shares import QuotaClaim, apportion, ideal_shares, next_shares
+from raftcache.controller.quota_shares import QuotaClaim, apportion, first_share, ideal_shares, next_shares
 
 
 def fresh(limit: int, slots: list[int]) -> list[QuotaClaim]:
@@ -56,3 +56,11 @@ def test_with_eviction_lenders_get_their_part_back_and_shares_come_to_rest() -> 
     shares = [claim.share for claim in claims]
     assert pytest.approx([25_000, 25_000, 50_000], rel=0.02) == shares
     assert shares == next_shares(100_000, claims, evicts=True)
+
+
+def test_first_shares_add_up_across_a_split() -> None:
+    """The halves of a shard get exactly its share of a new limit, so it does not matter which of them is told first."""
+    for limit in range(1, 200):
+        others = first_share(limit, [(0, 7652)]) + first_share(limit, [(7652, 8192)])
+        halves = first_share(limit, [(8192, 12707)]) + first_share(limit, [(12707, 16384)])
+        assert limit - others == halves == first_share(limit, [(8192, 16384)])

@@ -117,3 +117,16 @@ def test_a_write_that_a_split_has_lost_is_named() -> None:
     put = Event(1, "put", b"k", b"a", 0, 1, "ok", shard=1, revision=1)
     miss = Event(2, "get", b"k", None, 2, 3, "ok", shard=2, revision=1)
     assert any("stale or lost" in each for each in violations(History([put, miss], parents={2: 1})))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1798508028, id="status while a clock is an hour behind"),
+        pytest.param(1798509392, id="split while a new limit reaches the shards"),
+    ],
+)
+def test_seed_that_once_failed(seed: int) -> None:
+    """Each of these seeds has found a defect in a long run."""
+    assert [] == run(seed, draw_plan(seed, splits=True)).problems
