@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftcache.controller.quota_shares import QuotaClaim, SlotRanges, first_share, ideal_shares, next_shares
+from raftcache.controller.quota_shares import QuotaClaim, first_share, ideal_shares, next_shares
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.cache.namespace_usage import (
@@ -37,6 +37,7 @@ from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NodeNamespaceUsage
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
+from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.operations import SetNamespaces
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
 
@@ -262,7 +263,7 @@ class _QuotaSplit:
         is_new = set(known) == {UNLIMITED} and not any(claim.used for claim in claims)
         if self._complete and limit not in known and not is_new:
             return ideal_shares(limit, claims, evicts=evicts)
-        # Without current reports from all shards, each one keeps its proportion of the limit.
+        # A new limit is divided by slots. Without current reports from all shards, each keeps its part of an old one.
         return [
             first_share(limit, ranges) if old == UNLIMITED else claim.share * limit // old
             for ranges, old, claim in zip(self._ranges, known, claims, strict=True)

@@ -8,14 +8,11 @@ Invariant: a shard gets only quota that others have given up in an earlier step.
 the limit, whichever shards a step reaches.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from raftcache.statemachine.model.slots import SLOT_COUNT
-
-SlotRanges = Sequence[tuple[int, int]]
-"""The hash slots of one shard, as ranges `(lo, hi)` with `hi` excluded."""
+from raftcache.statemachine.model.watch_position import SlotRanges
 
 MARGIN_PARTS: Final = 16
 """In a namespace that evicts, a shard asks for its usage plus 1/16 as headroom. More would waste cache space in shards

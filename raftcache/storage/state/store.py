@@ -354,7 +354,9 @@ class StateStore:
         return self._may_close() and self._live.needs_to_grow()
 
     def _may_close(self) -> bool:
-        """Returns whether the database is open, and no background reader pins a commit of its own in it."""
+        """Returns whether the database is open and could be closed now. It cannot be closed while it is being copied
+        for a snapshot or a backup, or while its current contents are being verified.
+        """
         return self._records is not None and not self._readers
 
     def needs_compaction(self) -> bool:
