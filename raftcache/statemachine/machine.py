@@ -96,6 +96,7 @@ from raftcache.statemachine.operations import (
     Result,
     Scan,
     SessionResult,
+    SetCachedSlots,
     SetNamespaces,
     SplitOperation,
     Transaction,
@@ -1025,6 +1026,11 @@ class StateMachine:
                 return WriteResult(keys.revision, deleted=closed)
             case SetNamespaces():
                 return WriteResult(keys.revision, operation.execute(keys.namespaces))
+            case SetCachedSlots():
+                self.ownership.cached_slots = operation.bitmap
+                self.ownership.delegation_ms = operation.delegation_ms if operation.bitmap else 0
+                self._ownership_touched = True
+                return WriteResult(keys.revision)
             case SplitOperation():
                 return self._execute_split(operation, index, position)
             case _:

@@ -11,7 +11,8 @@
 - `internal`: the commands that the cluster proposes itself, such as expiry and eviction.
 
 To add an operation, write its class and give it a tag at the end of this file. The log, routing, transactions, limits
-and authorization call its methods and need no change.
+and authorization call its methods and need no change. A write of several keys must also be listed in
+`shard/client_cache/written_keys.py`.
 """
 
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
@@ -32,6 +33,7 @@ from raftcache.statemachine.model.results import (
 )
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
+from raftcache.statemachine.operations.internal.cached_slots import SetCachedSlots
 from raftcache.statemachine.operations.internal.eviction import Evict
 from raftcache.statemachine.operations.internal.expiry import Expire, Renew
 from raftcache.statemachine.operations.internal.garbage import CollectGarbage
@@ -131,6 +133,7 @@ __all__ = [
     "ScanResult",
     "SessionResult",
     "SessionStamp",
+    "SetCachedSlots",
     "SetNamespaces",
     "SplitOperation",
     "TimeToLive",
@@ -185,5 +188,6 @@ register_operations(
         84: CloseShard,
         85: AbortSplit,
         86: OpenShard,
+        87: SetCachedSlots,
     }
 )

@@ -1,7 +1,7 @@
 """The state machine's metadata records: how far it has applied, which slots it owns, and its Raft configuration.
 
     M state           applied position, clock, counts and hashes; written at every flush
-    M ownership       shard, slot ranges and the state of a split; written when they change
+    M ownership       shard, slot ranges, the state of a split, and the cached slots; written when they change
     M configuration   the Raft configuration, as opaque bytes; written when it changes
     M sessions        the session limits, which decide state; written once, at creation
     M inventory       the wall-clock time, and the usage of each namespace; written at every flush
@@ -34,9 +34,11 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 META_VERSION = 1
+SLOT_BITMAP_BYTES = SLOT_COUNT // 8
 
 STATE_KEY = TABLE_META + b"state"
 OWNERSHIP_KEY = TABLE_META + b"ownership"
@@ -49,6 +51,7 @@ META_KEYS = (CONFIGURATION_KEY, USAGE_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIO
 _STATE = Struct(">BBQQQQQ16sQQ16s")
 _OWNERSHIP = Struct(">BQBIQQQIIHH")
 _RANGE = Struct(">HH")
+_CACHED_SLOTS = Struct(f">I{SLOT_BITMAP_BYTES}s")
 _CONFIGURATION = Struct(">BQQ")
 _SESSIONS = Struct(">BIQQI")
 _USAGE_HEAD = Struct(">BQ")
@@ -168,9 +171,13 @@ class SlotOwnership:
     """For a closed shard, the id of its first child. The second child has the next id."""
     split_at: Slot = Slot(0)
     """For a closed shard, the first slot of its second child."""
+    cached_slots: bytes = b""
+    """A bitmap of the slots whose keys clients may have in their caches, or no bytes if there are none."""
+    delegation_ms: int = 0
+    """For how long a new leader must delay writes to `cached_slots`. It is 0 if there are none."""
 
     def encode(self) -> bytes:
-        """Returns the shard's id, its slot ranges and the state of its splits as bytes."""
+        """Returns the shard's id, its slot ranges, the state of its splits and its cached slots as bytes."""
         head = _OWNERSHIP.pack(
             META_VERSION,
             self.shard,
@@ -184,7 +191,8 @@ class SlotOwnership:
             self.split_at,
             len(self.ranges),
         )
-        return head + b"".join([_RANGE.pack(lo, hi) for lo, hi in self.ranges])
+        cached = _CACHED_SLOTS.pack(self.delegation_ms, self.cached_slots) if self.cached_slots else b""
+        return head + b"".join([_RANGE.pack(lo, hi) for lo, hi in self.ranges]) + cached
 
     def store(self, records: Records) -> None:
         """Writes the shard's id, its slot ranges and the state of its splits to `records`, as one checksummed record."""
@@ -199,7 +207,9 @@ class SlotOwnership:
         body = load_body(records, OWNERSHIP_KEY)
         try:
             _, shard, phase, parent, revision, term, number, aborted, split, at, count = _OWNERSHIP.unpack_from(body)
-            pairs = list(_RANGE.iter_unpack(body[_OWNERSHIP.size :]))
+            end = _OWNERSHIP.size + count * _RANGE.size
+            pairs = list(_RANGE.iter_unpack(body[_OWNERSHIP.size : end]))
+            delegation_ms, cached = _CACHED_SLOTS.unpack(body[end:]) if len(body) > end else (0, b"")
         except struct_error as error:
             raise damaged_record_error(OWNERSHIP_KEY, body, f"is no ownership: {error}") from error
         if len(pairs) != count:
@@ -207,7 +217,9 @@ class SlotOwnership:
         if phase > ShardPhase.CLOSED:
             raise damaged_record_error(OWNERSHIP_KEY, body, f"has phase {phase}, which no release wrote")
         ranges = tuple([(Slot(lo), Slot(hi)) for lo, hi in pairs])
-        return SlotOwnership(shard, ranges, ShardPhase(phase), parent, revision, term, number, aborted, split, at)
+        return SlotOwnership(
+            shard, ranges, ShardPhase(phase), parent, revision, term, number, aborted, split, at, cached, delegation_ms
+        )
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@
 - `eviction`: evicts keys from a namespace that exceeds its quota.
 - `garbage`: deletes the pages that no collection uses any more.
 - `namespaces`: sets the shard's namespaces and quotas, and removes the keys of dropped namespaces.
+- `cached_slots`: records the slots whose keys clients may have in their caches.
 - `restore`: loads keys from a backup.
 - `split`: copies a shard into two new ones, closes it, and opens them.
 - `system`: opens and closes client sessions.
