@@ -153,6 +153,16 @@ class Overloaded(RaftCacheError):
     retryable = True
 
 
+class RecallPending(RaftCacheError):
+    """A client may still have the written key in its cache, so the write must wait, by default for up to two seconds.
+    This attempt had no effect. Unless an earlier one may have had, repeat the write with a new sequence number.
+    """
+
+    reason = "RECALL_PENDING"
+    definite = True
+    retryable = True
+
+
 class DeadlineExpired(RaftCacheError):
     """The request's deadline passed on the node before it was proposed to the Raft log. It had no effect."""
 

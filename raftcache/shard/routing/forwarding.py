@@ -37,6 +37,7 @@ _REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
 
 _HAS_STAMP = 1
 _STALE = 2
+_ORDERED = 4
 _TRACED = 8
 
 _MS = 1_000_000
@@ -50,6 +51,8 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
         flags = _STALE if request.consistency is Consistency.STALE else 0
         if request.stamp is not None:
             flags |= _HAS_STAMP
+        if request.ordered:
+            flags |= _ORDERED
         traceparent = request.span.traceparent() if request.span is not None and request.span.recording else ""
         if traceparent:
             flags |= _TRACED
@@ -108,6 +111,7 @@ def decode_requests(
                     stamp=stamp,
                     consistency=Consistency.STALE if flags & _STALE else Consistency.LINEARIZABLE,
                     local_only=True,
+                    ordered=bool(flags & _ORDERED),
                     response_budget=budget,
                     traceparent=traceparent,
                 )

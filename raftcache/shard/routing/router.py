@@ -27,6 +27,7 @@ from raftcache.errors import (
     OutcomeUnknown,
     Overloaded,
     RaftCacheError,
+    RecallPending,
     SessionExpired,
     StorageFull,
     Unavailable,
@@ -119,9 +120,9 @@ class Router:
         """The shards that have had their one extra retry since the last tick. Without this limit, nodes with wrong
         leader hints could retry in a busy loop.
         """
-        self._deferred_reads: list[Request] = []
-        """Forwarded reads of which the other node served none, because its responses were congested. The next tick
-        sends them again.
+        self._deferred: list[Request] = []
+        """Forwarded reads of which the other node served none, because its responses were congested, and forwarded
+        writes that must wait for the cache of a client. The next tick sends them again.
         """
         self._incomplete_response_bytes: dict[NodeId, int] = {}
         """For each node that has forwarded requests, the bytes of replies that are buffered until the rest of their
@@ -281,7 +282,7 @@ class Router:
                 self._park(shard, waiting, now_ns)
                 self._registry.update_leader_hint(shard, None, self.retry_soon)
             else:
-                self._forward(shard, leader, waiting, now_ns, to_leader=True)
+                self._forward_to_leader(shard, leader, waiting, now_ns)
 
     def _refuse_for_gone_shard(self, shard: ShardId, waiting: list[Request]) -> None:
         """Refuses requests that name a shard which was removed after a split. A write in a session gets
@@ -375,6 +376,17 @@ class Router:
 
     # --- Forwarding ---------------------------------------------------------------------------------------------------
 
+    def _forward_to_leader(self, shard: ShardId, leader: NodeId, waiting: list[Request], now_ns: int) -> None:
+        """Forwards requests to the node that leads `shard`. Writes that cannot be repeated travel apart from the others,
+        because they may wait there for the cache of a client, and a payload has only one response.
+        """
+        unrepeatable = [request for request in waiting if _is_unrepeatable(request)]
+        if unrepeatable:
+            self._forward(shard, leader, unrepeatable, now_ns, to_leader=True)
+            waiting = [request for request in waiting if not _is_unrepeatable(request)]
+        if waiting:
+            self._forward(shard, leader, waiting, now_ns, to_leader=True)
+
     def _forward(self, shard: ShardId, node: NodeId, waiting: list[Request], now_ns: int, *, to_leader: bool) -> None:
         """Forwards requests to `node`, split into payloads so that each, and its response, fits into a frame. An
         oversized request gets a payload of its own.
@@ -438,6 +450,9 @@ class Router:
                 self._pending.reply(request, result, reply.shard, reply.index, reply.age_ms)
             elif result.metadata == RETRY_READ:
                 again.append(request)
+            elif isinstance(result, RecallPending) and request.stamp is None:
+                request.started = False
+                self._deferred.append(request)
             else:
                 if isinstance(result, NotLeader):
                     hint = result.metadata.get("leader_node")
@@ -449,7 +464,7 @@ class Router:
             # Each attempt serves at least one request, so the retries come to an end.
             self._route(_unreplied(again), self._clock.monotonic_ns())
         else:
-            self._deferred_reads += again
+            self._deferred += again
 
     def _on_forward_failed(
         self, shard: ShardId, part: list[Request], error: RaftCacheError, *, to_leader: bool
@@ -575,12 +590,19 @@ class Router:
         now_ns = self._clock.monotonic_ns()
         self._tried.clear()
         self.lock_waits.tick(now_ns)
-        unread, self._deferred_reads = self._deferred_reads, []
+        unread, self._deferred = self._deferred, []
         self._route(_unreplied(unread), now_ns)
         for shard in list(self._awaiting_open):
             self.on_opened(shard)  # They are kept again if this node still leads the shard, and it is still filling.
         for shard in list(self._parked):
             self.unpark(shard)
+
+
+def _is_unrepeatable(request: Request) -> bool:
+    """Returns whether `request` is a write that the node cannot retry because its order matters, and that has no
+    session in which its client would retry it.
+    """
+    return request.ordered and request.stamp is None and request.operation.writes()
 
 
 def _unreplied(requests: Iterable[Request]) -> list[Request]:

@@ -24,6 +24,7 @@ from raftcache.errors import (
     OutcomeUnknown,
     QuotaExceeded,
     RaftCacheError,
+    RecallPending,
     SessionWindow,
     Unavailable,
     WrongShard,
@@ -281,7 +282,7 @@ def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
     twice, and that only their client can take them to another shard.
     """
     if stamped:
-        return isinstance(failure, NotLeader) or failure.metadata == RETRY_PUTS_SINGLY
+        return isinstance(failure, (NotLeader, RecallPending)) or failure.metadata == RETRY_PUTS_SINGLY
     return isinstance(failure, WrongShard)
 
 

@@ -35,6 +35,7 @@ from raftcache.errors import (
     ProtocolError,
     QuotaExceeded,
     RaftCacheError,
+    RecallPending,
     SessionExpired,
     SessionWindow,
     StorageFull,
@@ -60,6 +61,7 @@ CODES: dict[type[RaftCacheError], StatusCode] = {
     WrongShard: StatusCode.ABORTED,
     Unavailable: StatusCode.UNAVAILABLE,
     Overloaded: StatusCode.RESOURCE_EXHAUSTED,
+    RecallPending: StatusCode.UNAVAILABLE,
     DeadlineExpired: StatusCode.DEADLINE_EXCEEDED,
     SessionExpired: StatusCode.FAILED_PRECONDITION,
     SessionWindow: StatusCode.OUT_OF_RANGE,
@@ -87,6 +89,8 @@ RETRY_DELAY_MS: dict[type[RaftCacheError], int] = {
     Unavailable: 200,
     # A full queue of this node drains in some tens of milliseconds.
     Overloaded: 100,
+    # A slow client may drop its copy at any moment.
+    RecallPending: 20,
     # An operator must free disk space.
     StorageFull: 5_000,
 }

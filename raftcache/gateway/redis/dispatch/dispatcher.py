@@ -3,7 +3,7 @@ most once.
 
 Rules of this file:
 - The requests of one event-loop iteration are submitted to the node as one list. Consecutive plain puts to a shard
-  become one `PutMany`.
+  become one `PutMany`. If that must wait for the cache of a client, they are sent again one by one.
 - A merged request of only plain puts is one `PutMany` too, and is retried as a whole, which keeps its order.
 - A merged request of only native reads is first sent as those reads, all at once, so that a follower can serve it. If
   one fails, or their revisions show that they were served out of order, it is sent to the leader instead.
@@ -32,6 +32,7 @@ from raftcache.errors import (
     Overloaded,
     QuotaExceeded,
     RaftCacheError,
+    RecallPending,
     SessionExpired,
     SessionWindow,
     StorageFull,
@@ -320,7 +321,7 @@ class Dispatcher:
         puts: _PutGroup | None = None
         while (slot_request := queue.pop_next(session)) is not None:
             put = slot_request.operation
-            if not isinstance(put, Put) or not put.is_plain():
+            if not isinstance(put, Put) or not put.is_plain() or slot_request.awaits_recall:
                 self._send_puts(puts, session.shard)
                 puts = None
                 self._send_attempt(slot_request, session.shard)
@@ -624,6 +625,7 @@ class Dispatcher:
                 slot_request.in_doubt = False
             if not slot_request.in_doubt:
                 _release_sequence(slot_request)
+        slot_request.awaits_recall |= isinstance(error, RecallPending)
         if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
             error = self._services.refresh_database(slot_request.client)
         if native and slot_request.native_op is not None and isinstance(error, InvalidRequest):

@@ -134,6 +134,8 @@ class SlotRequest:
         """
         self.puts: PutMany | None = None
         """The operation that is sent instead of a `LeaderCall` if all `parts` are unconditional puts, or None."""
+        self.awaits_recall = False
+        """Whether the write was refused because a client caches its key, or that of a put which was sent with it."""
         self.reads_failed = False
         """Whether sending `parts` as separate native reads has failed, so that the request must be sent as a
         `LeaderCall`.
