@@ -17,9 +17,9 @@ from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.shard.settings import MS
 from raftcache.statemachine.codec import shard_time_of
 
-TRUSTED_PERCENT: Final = 90
+TRUSTED_PERCENT: Final = 80
 """The share of an interval on this node's monotonic clock that is assumed to have passed on any other node's, to allow
-for drift.
+for drift: each clock may be 11 % wrong. The copies of expiring keys in clients' caches rely on it.
 """
 
 
