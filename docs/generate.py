@@ -42,6 +42,7 @@ def pages() -> dict[Path, str]:
                 "raftcache/v1/lease.proto": "Leases and locks",
                 "raftcache/v1/types.proto": "Shared types",
                 "raftcache/v1/watch.proto": "Watching",
+                "raftcache/v1/cache.proto": "Caching in the client",
                 "raftcache/v1/shard_map.proto": "Shard map",
             },
         ),

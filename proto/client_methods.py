@@ -5,7 +5,7 @@
 
 Each public function of `ops.py` returns an `Operation[T]`, and becomes a method of all four classes. Each one of `calls.py` takes the
 client's `core` and returns a `Flow[T]`, and becomes a method of both clients. Signature and docstring are copied; `T` is what the method
-returns, or awaits, or has a future of.
+returns, or awaits, or has a future of. Only the clients' `get` is written by hand, for the sake of its shortcut to the cache.
 """
 
 import ast
@@ -110,7 +110,7 @@ def generate() -> str:
         if name.endswith("PipelineMethods"):
             parts += [_enqueue(function, awaits) for function in operations]
         else:
-            parts += [_run_operation(function, awaits) for function in operations]
+            parts += [_run_operation(function, awaits) for function in operations if function.name != "get"]
             parts += [_run_call(function, awaits) for function in calls]
     return _tidied("\n\n".join(parts))
 

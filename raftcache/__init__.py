@@ -52,10 +52,10 @@ _HOMES = {
     "raftcache.client.lock_contexts": ("AsyncElection", "AsyncLeaseContext", "Election", "LeaseContext"),
     "raftcache.client.flows.leases": ("Lease", "Lock"),
     "raftcache.client.model.ops": ("Operation",),
-    "raftcache.client.model.options": ("Tls",),
+    "raftcache.client.model.options": ("Cache", "Tls"),
     "raftcache.client.pipelines": ("AsyncPipeline", "Pipeline"),
     "raftcache.client.model.results": (
-        *("Guard", "Holder", "LeaseInfo"),
+        *("CacheStats", "Guard", "Holder", "LeaseInfo"),
         *("CasResult", "DeleteResult", "Entry", "NodeInfo", "Pong", "PutResult", "ShardInfo", "ShardMap", "TxnResult"),
     ),
     "raftcache.client.sync_client": ("Client",),

@@ -18,7 +18,9 @@ from raftcache.client.model.errors import DeadlineExceeded as DeadlineExceeded
 from raftcache.client.model.errors import LockHeld as LockHeld
 from raftcache.client.model.errors import LockLost as LockLost
 from raftcache.client.model.ops import Operation as Operation
+from raftcache.client.model.options import Cache as Cache
 from raftcache.client.model.options import Tls as Tls
+from raftcache.client.model.results import CacheStats as CacheStats
 from raftcache.client.model.results import CasResult as CasResult
 from raftcache.client.model.results import DeleteResult as DeleteResult
 from raftcache.client.model.results import Entry as Entry

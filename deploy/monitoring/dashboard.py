@@ -24,7 +24,7 @@ _OVERVIEW = (
     names.NODE_DISK_FREE,
 )
 _ROWS = {
-    "Clients": ("rpc", "lease", "lock", "watch"),
+    "Clients": ("rpc", "lease", "lock", "watch", "client_cache"),
     "Data": ("namespace", "state", "eviction"),
     "Raft": ("raft", "snapshots", "split"),
     "Storage": ("wal", "memtable", "lmdb", "checkpoints", "backup"),

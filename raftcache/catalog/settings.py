@@ -59,6 +59,14 @@ class ClusterSettings:
     """How long a shard that was split is kept. It tells clients whether their last writes to it took effect, and has
     the changes that slow watchers still need. Its data takes disk space for as long.
     """
+    client_cache: bool = True
+    """Whether clients may keep copies of keys in their own memory, for which writers must then wait."""
+    client_cache_delegation_ms: int = 2_000
+    """The longest time for which a write waits for a caching client that does not respond."""
+    client_cache_copies_max: int = 200_000
+    """The most copies of keys that the leaders of one node give to clients. One client gets at most a quarter."""
+    client_cache_clients_max: int = 1_024
+    """The most caching clients of one node."""
     jobs_moves_max: int = 8
     """The maximum number of replica moves that run at once in the cluster. With 0, no new move begins."""
     jobs_bytes_per_second: int = 0
@@ -130,6 +138,11 @@ SETTINGS: Final = {
     "split": _SettingFormat("split"),
     "split.size": _SettingFormat("split_size_bytes", "bytes", MIB, TIB),
     "split.retention": _SettingFormat("split_retention_ms", "ms", 1_000, DAY_MS),
+    "client-cache": _SettingFormat("client_cache"),
+    # A write must outlast an election and one delegation within the default timeout of 5 s.
+    "client-cache.delegation": _SettingFormat("client_cache_delegation_ms", "ms", 500, 3_000),
+    "client-cache.copies-max": _SettingFormat("client_cache_copies_max", "", 0, 2_000_000),
+    "client-cache.clients-max": _SettingFormat("client_cache_clients_max", "", 0, 16_384),
     "jobs.moves-max": _SettingFormat("jobs_moves_max", "", 0, 256),
     "jobs.bytes-per-second": _SettingFormat("jobs_bytes_per_second", "bytes", 0, TIB),
 }

@@ -18,6 +18,7 @@
 - `watch_stream`: the stream behind a watch, which reconnects and resumes.
 - `lock_contexts`: the `with` blocks and decorators of leases, locks and elections.
 - `caching`: the `@cached` decorator, built on both clients.
+- `local_cache`: the copies of hot keys from which a client with a `Cache` answers reads.
 - `transport`: connections, over the client's own HTTP/2 or over grpcio.
 - `flows`: routing, retries, sessions, batches and leases, written once for both clients.
 - `model`: operations, conditions, results, errors and options.

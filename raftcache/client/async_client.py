@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Self
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.methods import AsyncMethods
+from raftcache.client.model import ops
 from raftcache.client.model.arguments import check_integer
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.expiry import Duration
-from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, ConfiguredClient
-from raftcache.client.model.results import EventKind
+from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, ConfiguredClient, Consistency
+from raftcache.client.model.results import CacheStats, Entry, EventKind
 
 if TYPE_CHECKING:
     # Imported on first use, so that a short command does not pay for them.
@@ -40,6 +41,37 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
 
     _driver: AsyncDriver | None = None
     _closed = False
+
+    async def get(
+        self,
+        key: str | bytes,
+        *,
+        max_age: Duration | None = None,
+        consistency: Consistency | None = None,
+        timeout: float | None = None,  # noqa: ASYNC109 - as in all methods of the client
+    ) -> Entry | None:
+        """Reads a key. The result is its entry, or None if the key does not exist.
+
+        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
+        does. A client with a `Cache` answers reads of hot keys from its own memory.
+        """
+        cache = (self._driver or self._current_driver()).core.cache
+        # This is a shortcut: the general path below also uses the cache, once it has checked the arguments.
+        if cache is not None and max_age is None and consistency is None:
+            if type(key) is str:
+                key = key.encode()
+            if type(key) is bytes and (entry := cache.lookup(key)) is not False:
+                return entry
+        return await self._current_driver().run_operation(ops.get(key, max_age=max_age), timeout, consistency)
+
+    def cache_stats(self) -> CacheStats:
+        """Returns the hits, the misses by reason and the size of the client's `Cache` in this process. All counts are 0
+        if it has none.
+        """
+        driver = self._driver
+        if driver is None or driver.core.cache is None or driver.process_id != os.getpid():
+            return CacheStats()
+        return driver.core.cache.stats()
 
     def watch(
         self,

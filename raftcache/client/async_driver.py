@@ -70,6 +70,8 @@ class AsyncDriver:
         which ends the calls in flight. It may be called again.
         """
         core = self.core
+        if core.cache is not None:
+            await asyncio.to_thread(core.cache.close)
         if not core.closed and core.sessions is not None:
             await self.run(close_sessions(core, core.sessions.idle()))
         core.closed = True

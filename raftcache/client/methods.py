@@ -52,23 +52,6 @@ class SyncMethods:
         for page in pages:
             yield from self._current_driver().run(page)
 
-    def get(
-        self,
-        key: str | bytes,
-        *,
-        max_age: Duration | None = None,
-        consistency: Consistency | None = None,
-        timeout: float | None = None,
-    ) -> Entry | None:
-        """Reads a key. The result is its entry, or None if the key does not exist.
-
-        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-        does.
-        """
-        return self._current_driver().run_operation(
-            ops.get(key, max_age=max_age), consistency=consistency, timeout=timeout
-        )
-
     def put(
         self,
         key: str | bytes,
@@ -495,23 +478,6 @@ class AsyncMethods:
         for page in pages:
             for entry in await self._current_driver().run(page):
                 yield entry
-
-    async def get(
-        self,
-        key: str | bytes,
-        *,
-        max_age: Duration | None = None,
-        consistency: Consistency | None = None,
-        timeout: float | None = None,
-    ) -> Entry | None:
-        """Reads a key. The result is its entry, or None if the key does not exist.
-
-        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-        does.
-        """
-        return await self._current_driver().run_operation(
-            ops.get(key, max_age=max_age), consistency=consistency, timeout=timeout
-        )
 
     async def put(
         self,

@@ -32,6 +32,10 @@ def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str
     # A random seed, so that clients that start together do not retry together.
     core = ClientCore(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
     core.routes.cluster = cluster
+    if options.cache is not None:
+        from raftcache.client.local_cache.cache import LocalCache
+
+        core.cache = LocalCache(core, options.cache.max_bytes)
     return core
 
 
@@ -181,6 +185,8 @@ class SyncDriver:
         which ends the calls in flight. It may be called again.
         """
         core = self.core
+        if core.cache is not None:
+            core.cache.close()
         if not core.closed and core.sessions is not None:
             self.run(close_sessions(core, core.sessions.idle()))
         core.closed = True

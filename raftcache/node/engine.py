@@ -48,6 +48,9 @@ from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage
 from raftcache.shard.cache.page_gc import PageGc
+from raftcache.shard.client_cache.delegations import CacheTotals
+from raftcache.shard.client_cache.hub import ClientCacheHub
+from raftcache.shard.client_cache.leader import CacheContext
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.election_events import on_leader_change, on_role_change
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -136,12 +139,18 @@ class Engine:
         self.space_guard = SpaceGuard(env, self.registry, self.log)
         self.router = Router(env, self.registry, self.ready_queue, self.log, self.space_guard, self.pending)
         self.internal_proposals = InternalProposals(env, self.registry, self.ready_queue, self.pending)
-        self.clock_sync = ClockSync(env, self.registry, self.ready_queue)
+        self.lifecycle = ReplicaLifecycle(env, self.registry, self.ready_queue, self.log, self.pending)
+        cache_context = CacheContext(
+            env, self.registry, self.ready_queue, self.pending, self.internal_proposals, self.space_guard, CacheTotals()
+        )
+        self.client_caches = ClientCacheHub(cache_context, self.lifecycle, self._on_keys_read)
+        self.clock_sync = ClockSync(env, self.registry, self.ready_queue, self.client_caches)
         self.expiry = KeyExpirer(
             env, self.registry, self.ready_queue, self.space_guard, self.pending, self.internal_proposals
         )
-        self.leader_transfers = LeaderTransfers(env, self.registry, self.ready_queue, self.log, self.space_guard)
-        self.lifecycle = ReplicaLifecycle(env, self.registry, self.ready_queue, self.log, self.pending)
+        self.leader_transfers = LeaderTransfers(
+            env, self.registry, self.ready_queue, self.log, self.space_guard, self.client_caches.prepare_transfer
+        )
         self._build_background_work(save_metadata, files)
         self.misaddressed_messages = 0
         """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
@@ -163,7 +172,13 @@ class Engine:
         self.flusher = Flusher(env, self.registry, self.lifecycle)
         self.backups = BackupCopies(env, self.registry, self.flusher)
         self.evictions = Evictor(
-            env, self.registry, self.ready_queue, self.space_guard, self.lifecycle, self.internal_proposals
+            env,
+            self.registry,
+            self.ready_queue,
+            self.space_guard,
+            self.lifecycle,
+            self.internal_proposals,
+            self.client_caches,
         )
         self.snapshots = SnapshotTransfers(
             env, self.registry, self.ready_queue, self.lifecycle, on_messages=self.on_messages
@@ -185,7 +200,15 @@ class Engine:
         self.page_gc = PageGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.splitter = Splitter(
-            SplitContext(env, self.registry, self.ready_queue, self.lifecycle, self.router, self.internal_proposals),
+            SplitContext(
+                env,
+                self.registry,
+                self.ready_queue,
+                self.lifecycle,
+                self.router,
+                self.internal_proposals,
+                self.client_caches,
+            ),
             self.replicated_metadata.update,
         )
         self.split_points = SplitPointFinder(env, self.registry)
@@ -336,6 +359,7 @@ class Engine:
                     if self._apply_and_read(replica, ready, now_ns, READ_BYTES_PER_TURN // len(touched)):
                         served[replica.replica_id] = replica
         self.log.finish_turn()
+        self.client_caches.turn()
         self.pending.flush()
         self.watches.turn()
         self.network.flush()
@@ -447,6 +471,10 @@ class Engine:
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return served
+
+    def _on_keys_read(self, replica: Replica) -> None:
+        """Tells the eviction policies of the shard's other replicas which keys caching clients have read."""
+        self.evictions.on_reads_served(replica)
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
         """Applies a replica's committed entries to its state machine, until this event-loop iteration's limit on
@@ -575,6 +603,7 @@ class Engine:
         every(1, self._tick_replicas)
         every(1, self.flusher.tick)
         every(1, self.clock_sync.tick)
+        every(1, self.client_caches.tick)
         every(1, self.expiry.tick)
         every(1, self.evictions.tick)
         every(1, self.router.tick)

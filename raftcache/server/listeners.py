@@ -164,7 +164,14 @@ def build_listeners(
     grpc = partial(
         build_grpc_server,
         config.grpc.server,
-        build_handlers(gateway, ClusterAdmin(node), health, lambda: node.require_engine().watches, redis.run_commands),
+        build_handlers(
+            gateway,
+            ClusterAdmin(node),
+            health,
+            lambda: node.require_engine().watches,
+            lambda: node.require_engine().client_caches,
+            redis.run_commands,
+        ),
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )

@@ -20,7 +20,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
     engine = node.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
-    reads = engine.pending.read_counts
+    reads, caches = engine.pending.read_counts, engine.client_caches
     return NodeSample(
         shards=[_sample_replica(replica) for replica in engine.replicas.values()]
         + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
@@ -36,6 +36,12 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         ),
         in_flight_requests=len(engine.pending),
         in_flight_bytes=engine.pending.bytes,
+        cache_clients=len(caches.clients),
+        cache_copies=caches.totals.copies,
+        cache_slots=sum(len(leader.slots.recorded | leader.slots.inherited) for leader in caches.leaders.values()),
+        cache_recalls=caches.totals.recalls,
+        cache_revocations=caches.totals.revocations,
+        cache_refusals=dict(caches.totals.refusals),
         watchers=len(engine.watches.watchers),
         watchers_too_slow=engine.watches.too_slow,
         watchers_compacted=engine.watches.compacted,

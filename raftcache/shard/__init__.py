@@ -11,6 +11,7 @@ Subpackages:
 - `routing`: takes each request to its shard's leader, on this node or another.
 - `state`: memtable flushes, checkpoints, sending and installing snapshots, and copies for backups.
 - `cache`: expiry, eviction, and the removal of dropped namespaces.
+- `client_cache`: gives clients copies of keys, and recalls them before a write.
 - `watch`: streams the changes of keys to watchers.
 - `reconcile`: spreads the cluster metadata, and makes each group's membership match it.
 - `split`: splits a shard into two while it serves.

@@ -44,3 +44,9 @@ class Observer(Protocol):
         one round at a time.
         """
         ...
+
+    def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
+        """Reports how long one attempt of a write waited for clients to drop its keys from their caches. `grace` says
+        that it waited for the clients of an earlier leader.
+        """
+        ...

@@ -74,6 +74,8 @@ class Metrics:
         "_rpc_handled",
         "_rpc_seconds",
         "apply_seconds",
+        "cache_grace_seconds",
+        "cache_recall_seconds",
         "checkpoints",
         "count_blocked_clients",
         "lmdb_commit_seconds",
@@ -105,6 +107,8 @@ class Metrics:
         self.raft_commit_seconds = self._add_histogram(names.RAFT_COMMIT_SECONDS)
         self.read_index_seconds = self._add_histogram(names.READ_INDEX_SECONDS)
         self.lmdb_commit_seconds = self._add_histogram(names.LMDB_COMMIT_SECONDS)
+        self.cache_recall_seconds = self._add_histogram(names.CACHE_RECALL_SECONDS)
+        self.cache_grace_seconds = self._add_histogram(names.CACHE_GRACE_SECONDS)
         self.loop_lag = self._add_histogram(names.LOOP_LAG)
         self.split_pause_seconds = self._add_histogram(names.SPLIT_PAUSE_SECONDS)
         self.splits = _labeled_counters(names.SPLITS, registry, "ok", "aborted")
@@ -259,6 +263,11 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.READS_REDIRECTED, lambda node: node.reads_redirected),
     (names.RPC_FORWARDED, lambda node: node.forwarded),
     (names.RPC_REFUSED, lambda node: node.overloaded),
+    (names.CACHE_CLIENTS, lambda node: node.cache_clients),
+    (names.CACHE_COPIES, lambda node: node.cache_copies),
+    (names.CACHE_SLOTS, lambda node: node.cache_slots),
+    (names.CACHE_RECALLS, lambda node: node.cache_recalls),
+    (names.CACHE_REVOCATIONS, lambda node: node.cache_revocations),
     (names.WATCHERS, lambda node: node.watchers),
     (names.WATCHERS_TOO_SLOW, lambda node: node.watchers_too_slow),
     (names.WATCHERS_COMPACTED, lambda node: node.watchers_compacted),
@@ -305,6 +314,7 @@ class NodeCollector:
             replicas.add_metric([role], sum(sample.role == role for sample in node.shards))
         yield replicas
         yield _labeled_family(names.READS_SERVED, node.reads_served)
+        yield _labeled_family(names.CACHE_REFUSALS, node.cache_refusals)
         yield _labeled_family(names.AUDIT_RECORDS, node.audit_records)
         yield _labeled_family(names.CERTIFICATE_EXPIRY, node.certificate_expiries)
         for peer_metric, read_peer in _PEER_METRICS:

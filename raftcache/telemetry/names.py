@@ -491,6 +491,27 @@ SPLIT_PAUSE_SECONDS = _duration_histogram(
     "raftcache_split_pause_duration_seconds", "Time for which a split held back writes until its new shards served."
 )
 
+# The client cache.
+CACHE_CLIENTS = _gauge("raftcache_client_cache_clients", "Clients that cache keys of the shards that this node leads.")
+CACHE_COPIES = _gauge("raftcache_client_cache_copies", "Copies of keys that this node's leaders have given to clients.")
+CACHE_SLOTS = _gauge(
+    "raftcache_client_cache_slots", "Slots whose writes would wait for caching clients if this node's leaders failed."
+)
+CACHE_RECALLS = _scraped_counter("raftcache_client_cache_recalls_total", "Copies that clients were asked to drop.")
+CACHE_REVOCATIONS = _scraped_counter(
+    "raftcache_client_cache_revocations_total", "Delegations that ran out while their client had copies."
+)
+CACHE_REFUSALS = _scraped_counter(
+    "raftcache_client_cache_refusals_total", "Copies and delegations that were refused or ended.", "reason"
+)
+CACHE_RECALL_SECONDS = _duration_histogram(
+    "raftcache_client_cache_recall_wait_seconds", "Time for which an attempt of a write waited for a recall."
+)
+CACHE_GRACE_SECONDS = _duration_histogram(
+    "raftcache_client_cache_grace_wait_seconds",
+    "Time for which an attempt of a write waited for the caching clients of an earlier leader.",
+)
+
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")
 WATCHERS_TOO_SLOW = _scraped_counter(

@@ -76,3 +76,8 @@ class TelemetryObserver:
     def confirmed(self, took_ns: int) -> None:
         """Records how long a batch of linearizable reads waited for its read index."""
         self._metrics.read_index_seconds.observe(took_ns / NS_PER_SECOND)
+
+    def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
+        """Records how long a write waited for the caches of clients: with `grace`, those of an earlier leader."""
+        histogram = self._metrics.cache_grace_seconds if grace else self._metrics.cache_recall_seconds
+        histogram.observe(took_ns / NS_PER_SECOND)

@@ -98,6 +98,13 @@ class NodeSample:
     reads_redirected: int = 0
     forwarded: int = 0
     overloaded: int = 0
+    cache_clients: int = 0
+    cache_copies: int = 0
+    cache_slots: int = 0
+    cache_recalls: int = 0
+    cache_revocations: int = 0
+    cache_refusals: Mapping[str, int] = field(default_factory=dict)
+    """How often a caching client was refused a copy or a delegation, by reason."""
     watchers: int = 0
     watchers_too_slow: int = 0
     watchers_compacted: int = 0

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from raftcache.v1 import cache_pb2 as raftcache_dot_v1_dot_cache__pb2
 from raftcache.v1 import kv_pb2 as raftcache_dot_v1_dot_kv__pb2
 from raftcache.v1 import lease_pb2 as raftcache_dot_v1_dot_lease__pb2
 from raftcache.v1 import shard_map_pb2 as raftcache_dot_v1_dot_shard__map__pb2
@@ -152,6 +153,11 @@ class KvServiceStub(object):
                 '/raftcache.v1.KvService/Watch',
                 request_serializer=raftcache_dot_v1_dot_watch__pb2.WatchRequest.SerializeToString,
                 response_deserializer=raftcache_dot_v1_dot_watch__pb2.WatchResponse.FromString,
+                _registered_method=True)
+        self.Cache = channel.stream_stream(
+                '/raftcache.v1.KvService/Cache',
+                request_serializer=raftcache_dot_v1_dot_cache__pb2.CacheRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_cache__pb2.CacheResponse.FromString,
                 _registered_method=True)
         self.ShardMap = channel.unary_unary(
                 '/raftcache.v1.KvService/ShardMap',
@@ -331,6 +337,14 @@ class KvServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Cache(self, request_iterator, context):
+        """Lets a client keep copies of keys, and read them linearizably from its own memory. It serves only the shards that this
+        node leads.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ShardMap(self, request, context):
         """Returns the routing table, for clients that send each request to the leader of its shard.
         """
@@ -455,6 +469,11 @@ def add_KvServiceServicer_to_server(servicer, server):
                     servicer.Watch,
                     request_deserializer=raftcache_dot_v1_dot_watch__pb2.WatchRequest.FromString,
                     response_serializer=raftcache_dot_v1_dot_watch__pb2.WatchResponse.SerializeToString,
+            ),
+            'Cache': grpc.stream_stream_rpc_method_handler(
+                    servicer.Cache,
+                    request_deserializer=raftcache_dot_v1_dot_cache__pb2.CacheRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_cache__pb2.CacheResponse.SerializeToString,
             ),
             'ShardMap': grpc.unary_unary_rpc_method_handler(
                     servicer.ShardMap,
@@ -1084,6 +1103,33 @@ class KvService(object):
             '/raftcache.v1.KvService/Watch',
             raftcache_dot_v1_dot_watch__pb2.WatchRequest.SerializeToString,
             raftcache_dot_v1_dot_watch__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Cache(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/raftcache.v1.KvService/Cache',
+            raftcache_dot_v1_dot_cache__pb2.CacheRequest.SerializeToString,
+            raftcache_dot_v1_dot_cache__pb2.CacheResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -28,6 +28,7 @@ Optional metadata:
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from raftcache.v1 import cache_pb2 as _cache_pb2
 from raftcache.v1 import kv_pb2 as _kv_pb2
 from raftcache.v1 import lease_pb2 as _lease_pb2
 from raftcache.v1 import shard_map_pb2 as _shard_map_pb2
@@ -116,6 +117,10 @@ class KvServiceStub:
     """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
     user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
     """
+    Cache: _grpc.StreamStreamMultiCallable[_cache_pb2.CacheRequest, _cache_pb2.CacheResponse]
+    """Lets a client keep copies of keys, and read them linearizably from its own memory. It serves only the shards that this
+    node leads.
+    """
     ShardMap: _grpc.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]
     """Returns the routing table, for clients that send each request to the leader of its shard."""
 
@@ -180,6 +185,10 @@ class KvServiceAsyncStub(KvServiceStub):
     Watch: _aio.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
     user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
+    """
+    Cache: _aio.StreamStreamMultiCallable[_cache_pb2.CacheRequest, _cache_pb2.CacheResponse]  # type: ignore[assignment]
+    """Lets a client keep copies of keys, and read them linearizably from its own memory. It serves only the shards that this
+    node leads.
     """
     ShardMap: _aio.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]  # type: ignore[assignment]
     """Returns the routing table, for clients that send each request to the leader of its shard."""
@@ -380,6 +389,16 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_watch_pb2.WatchResponse], _abc.AsyncIterator[_watch_pb2.WatchResponse]]:
         """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
         user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
+        """
+
+    @_abc_1.abstractmethod
+    def Cache(
+        self,
+        request_iterator: _MaybeAsyncIterator[_cache_pb2.CacheRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_cache_pb2.CacheResponse], _abc.AsyncIterator[_cache_pb2.CacheResponse]]:
+        """Lets a client keep copies of keys, and read them linearizably from its own memory. It serves only the shards that this
+        node leads.
         """
 
     @_abc_1.abstractmethod

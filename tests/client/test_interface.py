@@ -59,7 +59,18 @@ def test_both_clients_have_the_same_methods_with_the_same_signatures(of_threads:
 def test_everything_but_what_begins_something_is_awaited() -> None:
     """All async methods are coroutines, except those like `scan` and `pipeline` that return an iterator or a context."""
     at_once = {name for name, method in public_methods(AsyncClient).items() if not inspect.iscoroutinefunction(method)}
-    assert {"__init__", "__repr__", "election", "from_env", "lease", "lock", "pipeline", "scan", "watch"} == at_once
+    assert {
+        "__init__",
+        "__repr__",
+        "cache_stats",
+        "election",
+        "from_env",
+        "lease",
+        "lock",
+        "pipeline",
+        "scan",
+        "watch",
+    } == at_once
 
 
 CLIENT_ONLY = """

@@ -99,11 +99,17 @@ def get_many(
     """
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys must be a list of keys, not the single key {keys!r}")
-    reads = [get(key, max_age=max_age) for key in keys]
-    found: list[Any] = yield from BatchRun(core, reads, timeout, consistency if max_age is None else "stale").run()
-    for outcome in found:
+    cache, names = core.cache, [encode_key(key, may_be_empty=True) for key in keys]
+    found: list[Any] = [cache is not None and cache.lookup(name) for name in names]
+    missed = [at for at, entry in enumerate(found) if entry is False]
+    reads = [get(names[at], max_age=max_age) for at in missed]
+    outcomes = yield from BatchRun(core, reads, timeout, consistency if max_age is None else "stale").run()
+    for at, outcome in zip(missed, outcomes, strict=True):
         if isinstance(outcome, RaftCacheError):
             raise outcome
+        found[at] = outcome
+        if cache is not None:
+            cache.on_miss(names[at])
     return found
 
 

@@ -15,8 +15,10 @@ Rules of this file:
   first retry that goes to another node needs no backoff.
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 from random import Random
+from typing import Literal, Protocol
 
 from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.circuit_breaker import CircuitBreaker
@@ -25,6 +27,7 @@ from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.model.options import ClientOptions
+from raftcache.client.model.results import CacheStats, Entry
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
     NODE_LOCAL,
@@ -36,6 +39,7 @@ from raftcache.errors import (
     NotLeader,
     QuotaExceeded,
     RaftCacheError,
+    RecallPending,
     SessionExpired,
     Unauthenticated,
     Unavailable,
@@ -46,6 +50,10 @@ BACKOFF_SECONDS_MIN = 0.01
 BACKOFF_SECONDS_MAX = 0.5
 BACKOFF_DOUBLINGS_MAX = 6
 """How often the retry backoff doubles at most. 10 ms doubled six times is past the maximum."""
+RECALL_BACKOFF_SECONDS = 0.04
+"""The longest backoff of a write that waits for the cache of another client. It does not grow, because that wait is
+bounded, and is no sign of overload.
+"""
 ATTEMPT_SECONDS_MAX = 2.0
 """The timeout of one attempt of a read, so that a node that is cut off does not use up the whole call. It is longer
 than an election, which nodes wait for by themselves.
@@ -58,12 +66,28 @@ node's error instead of `DeadlineExceeded`.
 """
 
 
+class ReadCache(Protocol):
+    """Copies of keys in the client's memory, which are never older than an acknowledged write."""
+
+    lookup: Callable[[bytes], Entry | Literal[False] | None]
+    """Returns the entry of a key, None if the key is absent, or False if the cache does not know."""
+
+    def on_miss(self, key: bytes) -> None:
+        """Reports that the cluster has answered a read of `key`, so that the cache can fetch a copy of a hot key."""
+
+    def stats(self) -> CacheStats:
+        """Returns the counts of hits and misses, and the current size of the cache."""
+
+    def close(self) -> None:
+        """Gives all copies back to the cluster, so that no writer waits for them. It blocks for up to half a second."""
+
+
 class ClientCore:
     """The state that all calls of one client in one process share: its options, what it knows about shards and leaders,
     its sessions for exactly-once writes, and its circuit breaker.
     """
 
-    __slots__ = ("authorization", "breaker", "clock", "closed", "options", "random", "routes", "sessions")
+    __slots__ = ("authorization", "breaker", "cache", "clock", "closed", "options", "random", "routes", "sessions")
 
     def __init__(self, options: ClientOptions, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
         self.options = options
@@ -77,6 +101,7 @@ class ClientCore:
         self.authorization = AuthorizationHeader(options.credentials, clock)
         self.breaker = CircuitBreaker(clock)
         """Lets `@cached` functions fail fast during an outage. Other calls ignore it."""
+        self.cache: ReadCache | None = None
         self.closed = False
 
 
@@ -86,7 +111,9 @@ class RetryDecision(Enum):
     RETRY = auto()
     """Send the operation again, unchanged."""
     REROUTE = auto()
-    """Send the operation to the shard that owns its slot now, in that shard's session. No attempt has had an effect."""
+    """Send the operation to the shard that owns its slot now, with a new number in that shard's session. No attempt has
+    had an effect.
+    """
     REOPEN_SESSION = auto()
     """Send the operation again in a new session, because the old one has expired."""
     REFUSED = auto()
@@ -111,6 +138,9 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
     if reason == SessionExpired.reason and stamped:
         # The session may have expired after the earlier attempt was applied, together with the saved response.
         return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REOPEN_SESSION
+    if reason == RecallPending.reason and not unknown:
+        # It may wait for seconds, and with its number it would soon hold up all other writes of the session.
+        return RetryDecision.REROUTE
     if failure.retryable:
         return RetryDecision.RETRY
     return (
@@ -222,6 +252,8 @@ class RetryState:
         if at_once and pauses == 0:
             return 0.0 if remaining > 0 else None
         ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2 ** min(pauses, BACKOFF_DOUBLINGS_MAX))
+        if failure.reason == RecallPending.reason:
+            ceiling = RECALL_BACKOFF_SECONDS
         pause = failure.retry_after + self._core.random.uniform(0.0, ceiling)
         return pause if pause < remaining else None
 

@@ -147,6 +147,16 @@ class ClientRoutes:
         """
         self._map_endpoint, self.needs_refresh = endpoint, True
 
+    @property
+    def is_direct(self) -> bool:
+        """Whether the client may contact the leaders of shards itself, and not only the endpoints that it was given."""
+        return self._direct
+
+    def leader_endpoint(self, shard: int) -> str:
+        """Returns the address of the leader of `shard`, or "" if that is unknown or must not get the credentials."""
+        leader = self.leaders.get(shard, "")
+        return "" if self._loopback_only and not is_loopback_endpoint(leader) else leader
+
     def endpoint_for_map(self, now_ns: int) -> str:
         """Returns the address from which to fetch the shard map."""
         endpoint, self._map_endpoint = self._map_endpoint, ""

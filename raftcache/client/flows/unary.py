@@ -9,7 +9,7 @@ Both clients run these same flows. `calls` and `batch` have the flows that send 
 
 from collections.abc import Collection, Generator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.leader_check import has_same_leaders
@@ -50,9 +50,14 @@ def run_operation(
         if stale:
             message.consistency = types_pb2.CONSISTENCY_STALE
     retry = RetryState(core, timeout)
+    cache = core.cache if kind is GET else None
+    if cache is not None and (cached := cache.lookup(message.key)) is not False:
+        return cast(T, cached)
     response = yield from send_with_retries(
         core, retry, kind.method, message, operation.slot, writes=kind.writes, stale=stale
     )
+    if cache is not None:
+        cache.on_miss(message.key)
     try:
         return operation.parse_result(response)
     except ConditionFailed as error:

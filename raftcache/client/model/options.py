@@ -87,6 +87,24 @@ class Tls:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Cache:
+    """The settings of a cache in the client's own memory, as in `Client(..., cache=Cache(max_bytes=64 << 20))`.
+
+    `get`, `get_many` and `@cached` then answer reads of hot keys without a request, and still return the newest value.
+    In return, a write of such a key waits until this client has dropped its copy: for one round trip, or for up to two
+    seconds if the client has died. Each client and each forked process has a cache of its own.
+    """
+
+    max_bytes: int = 64 << 20
+    """The limit on the memory of the cache. With 0, nothing is cached."""
+
+    def __post_init__(self) -> None:
+        """Raises `ConfigError` unless `max_bytes` is an integer of at least 0."""
+        if type(self.max_bytes) is not int or self.max_bytes < 0:
+            raise ConfigError(f"max_bytes must be a number of bytes such as 64_000_000, not {self.max_bytes!r}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClientOptions:
     """The validated settings of a client."""
 
@@ -108,6 +126,8 @@ class ClientOptions:
     """Whether a password or token may be sent to another machine without TLS."""
     cache_prefix: str = ""
     """The text with which the keys of `@cached` functions and of their tags begin."""
+    cache: Cache | None = None
+    """The settings of the cache in the client's memory, or None if it has none."""
 
     @property
     def loopback_only(self) -> bool:
@@ -131,6 +151,8 @@ class ClientOptions:
             raise ConfigError(f"timeout must be a number of seconds above 0, not {self.timeout!r}")
         if not isinstance(self.tls, Tls | None):
             raise ConfigError(f"tls must be raftcache.Tls(ca=..., cert=..., key=...), not {self.tls!r}")
+        if not isinstance(self.cache, Cache | None):
+            raise ConfigError(f"cache must be raftcache.Cache(max_bytes=...), not {self.cache!r}")
         # After an empty hash tag, the keys of one cached result would lie in different slots.
         if str(self.cache_prefix) != self.cache_prefix or "{}" in self.cache_prefix:
             raise ConfigError(f"cache_prefix must be a string without {{}}, not {self.cache_prefix!r}")
@@ -291,6 +313,7 @@ class ConfiguredClient:
         token: Secret | None = None,
         allow_plaintext: bool | None = None,
         cache_prefix: str = "",
+        cache: Cache | None = None,
     ) -> None:
         """Creates a client of the cluster at `endpoints`. It checks the parameters, and connects at its first call.
 
@@ -305,6 +328,7 @@ class ConfiguredClient:
           By default they come from RAFTCACHE_USER and RAFTCACHE_PASSWORD, or RAFTCACHE_TOKEN; `token=""` sends none
         - `allow_plaintext`: lets the client send its secret to other machines without TLS
         - `cache_prefix`: what the keys of `cached` begin with, for a user who may use only keys with that prefix
+        - `cache`: a `Cache` lets the client answer reads of hot keys from its own memory, and they stay linearizable
 
         Raises: `ConfigError`.
         """
@@ -326,6 +350,7 @@ class ConfiguredClient:
             credentials=credentials,
             allow_plaintext=allow_plaintext,
             cache_prefix=cache_prefix or url.cache_prefix,
+            cache=cache,
         )
         self._init_state()
 
@@ -333,12 +358,12 @@ class ConfiguredClient:
         """Lets a subclass create its state. The constructor calls it once the options are validated."""
 
     @classmethod
-    def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
+    def from_env(cls, environ: Mapping[str, str] | None = None, *, cache: Cache | None = None) -> Self:
         """Creates a client from the environment variables RAFTCACHE_ENDPOINTS, which may be a URL, and _TIMEOUT,
         _TRANSPORT, _NAMESPACE, _CACHE_PREFIX, _CA, _CERT, _KEY, _USER, _PASSWORD, _PASSWORD_FILE, _TOKEN, _TOKEN_FILE
-        and _ALLOW_PLAINTEXT. Raises: `ConfigError`.
+        and _ALLOW_PLAINTEXT. `cache` is passed to the constructor. Raises: `ConfigError`.
         """
-        return cls(**from_environment(os.environ if environ is None else environ))
+        return cls(**from_environment(os.environ if environ is None else environ), cache=cache)
 
     def __repr__(self) -> str:
         """Returns the client's class, endpoints and routing mode, and whether it uses TLS."""

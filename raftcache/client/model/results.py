@@ -49,6 +49,26 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
+class CacheStats:
+    """What the cache in a client's memory has done in this process, and what it holds now."""
+
+    hits: int = 0
+    """The reads that were answered from memory."""
+    misses: int = 0
+    """The reads that the cluster answered instead."""
+    misses_by_reason: dict[str, int] = field(default_factory=dict)
+    """The misses by their reason, such as `cold` or `written`. The guide to the client cache lists them."""
+    copies: int = 0
+    """The number of cached keys, including those that are known to be absent."""
+    bytes: int = 0
+    """The memory of the cached keys."""
+    recalls: int = 0
+    """How many copies were dropped because somebody wanted to change their keys."""
+    evictions: int = 0
+    """How many copies were dropped to stay within `Cache.max_bytes`."""
+
+
+@dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of a put."""
 

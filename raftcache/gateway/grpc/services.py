@@ -8,6 +8,7 @@ from raftcache.gateway.grpc.admin import service
 from raftcache.gateway.grpc.admin.redis_commands import RedisRunner
 from raftcache.gateway.grpc.admin.service import admin_methods
 from raftcache.gateway.grpc.kv import convert
+from raftcache.gateway.grpc.kv.cache import CACHE, CacheService
 from raftcache.gateway.grpc.kv.service import PIPELINE, KvService
 from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
 from raftcache.gateway.grpc.server.handlers import Handlers
@@ -16,6 +17,7 @@ from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.reflection import ReflectionService
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.watch.hub import WatchHub
 
 SERVICES: Final = (convert.SERVICE, service.SERVICE, service.AUTH_SERVICE)
@@ -26,6 +28,7 @@ def build_handlers(
     admin: ClusterAdmin,
     health: HealthService,
     watches: Callable[[], WatchHub],
+    caches: Callable[[], ClientCacheHub],
     run_redis: RedisRunner | None = None,
 ) -> Handlers:
     """Returns the table of all gRPC methods that a node serves: the key-value, admin, health and reflection
@@ -42,6 +45,7 @@ def build_handlers(
         streams={
             PIPELINE: kv,
             WATCH: WatchService(gateway, watches),
+            CACHE: CacheService(gateway, caches),
             **health.stream_methods(),
             **ReflectionService((*SERVICES, HEALTH), gateway.authorizer).stream_methods(),
         },

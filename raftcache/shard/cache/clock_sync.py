@@ -25,6 +25,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId, ShardId, Term
+from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
@@ -72,7 +73,8 @@ class ClockSync:
     expire, at the start of a term, and keep the leader's time of day current.
     """
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, caches: ClientCacheHub) -> None:
+        self._caches = caches
         self._env = env
         self._clock = env.clock
         self._timeout_ns = env.settings.tick_ns * env.settings.election_timeout_ticks
@@ -99,6 +101,8 @@ class ClockSync:
                 self._maybe_finish(replica, poll, wait_for_all=now_ns - poll.began_ns < self._timeout_ns // 4)
             if not poll.done:
                 self._poll_voters(replica, poll)
+            elif not replica.is_clock_synced:
+                self._set_shard_time(replica, poll, now_ns)
 
     def forget_removed(self) -> None:
         """Drops the polls of clocks for shards that no longer have a replica on this node."""
@@ -195,7 +199,8 @@ class ClockSync:
     def _set_shard_time(self, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
         """Sets the shard time (the clock by which keys expire) at which a new leader continues. That is the highest
         estimate among the voters or, if all of them were down, the time of the last entry plus the length of the
-        outage.
+        outage. That jump could expire keys that clients still have in their caches, so it is postponed until they
+        cannot, and `tick` tries again.
         """
         machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"
@@ -209,11 +214,15 @@ class ClockSync:
             # A shard of a new cluster. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
         elif not time.has_leader_time and not poll.has_continuous_estimate:
+            if machine.expiring and now_ns < poll.began_ns + machine.ownership.delegation_ms * MS:
+                replica.unquiesce()
+                return
             outage_ms = earliest_ms - machine.time_of_day_ms
             if poll.counted_ms:
                 outage_ms = min(outage_ms, now_ns // MS + max(poll.counted_ms) - machine.clock_ms)
             outage_ms = max(0, outage_ms)
             self._env.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
             time_ms = max(time_ms, machine.clock_ms + outage_ms)
+        self._caches.on_elected(replica, poll.began_ns)
         time.sync(time_ms, now_ns, poll.term)
         self._ready_queue.add(replica)

@@ -9,6 +9,7 @@ Rules of this file:
   proposes nothing else until it has shrunk. So the overshoot is at most that slack plus the entries in flight;
 - lowering a share stalls no write: growth counts from the lowest usage since then, and the backlog goes in small
   entries;
+- victims that clients have in their caches are recalled and left for later, because all writes may wait for an `Evict`;
 - nothing is proposed while the log has no free space.
 """
 
@@ -20,6 +21,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import Term
 from raftcache.shard.cache.eviction_warmup import EvictionWarmup
 from raftcache.shard.cache.read_gossip import ReadGossip
+from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -47,6 +49,8 @@ several victims.
 """
 BACKLOG_VICTIMS: Final = 128
 """The most victims in one `Evict` beyond those that make up for new growth. They take each replica a millisecond."""
+CACHED_VICTIMS_SKIPPED: Final = (64, 1024, 8192)
+"""How many further candidates each attempt looks at, to replace the victims that clients have in their caches."""
 LEARNED_PER_VICTIM: Final = 4
 """While an eviction order is still warming up, it yields one victim for this many keys that it has taken in. Writes
 wait for that only until the next tick, because the replica that it copies from may be slow or gone.
@@ -86,6 +90,7 @@ class Evictor:
         space: SpaceGuard,
         lifecycle: ReplicaLifecycle,
         proposals: InternalProposals,
+        caches: ClientCacheHub,
     ) -> None:
         self.warmup = EvictionWarmup(env, registry, lifecycle, on_progress=ready_queue.add)
         self.read_gossip = ReadGossip(env, registry)
@@ -96,6 +101,8 @@ class Evictor:
         self._space = space
         self._lifecycle = lifecycle
         self._proposals = proposals
+        self._caches = caches
+        self._clock = env.clock
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
@@ -181,6 +188,9 @@ class Evictor:
         keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
         progress.evict_again = (len(keys) < excess or not replica.writes.has_queued) and not exhausted
         progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)
+        if keys and not (keys := self._without_cached(replica, table, namespace, keys, urgent=behind)):
+            progress.failed = True  # The next tick tries again.
+            return behind
         if keys or (knows_all and exhausted != (excess > 0)):
             progress.in_flight = True
             evict = Evict(progress.term, keys, namespace, table.revision)
@@ -188,6 +198,24 @@ class Evictor:
         elif behind and not table.expiries.complete:
             self._ready_queue.next_turn[replica.replica_id] = replica
         return behind
+
+    def _without_cached(
+        self, replica: Replica, table: KeyTable, namespace: int, victims: list[bytes], *, urgent: bool
+    ) -> list[bytes]:
+        """Returns those of `victims` that no client has in its cache, and asks the clients to drop the others for a later
+        eviction. If none is left and the eviction is `urgent`, it returns the next keys in the eviction order instead.
+        """
+        leader = self._caches.leader_of(replica)
+        if leader is None:
+            return victims
+        leader.copies.recall(namespace, victims, self._clock.monotonic_ns())
+        free = [key for key in victims if not leader.gate.is_cached(namespace, key)]
+        for further in CACHED_VICTIMS_SKIPPED:
+            if free or not urgent:
+                break
+            candidates, _ = _choose_victims(table, namespace, len(victims) + further, urgent=False)
+            free = [key for key in candidates if not leader.gate.is_cached(namespace, key)]
+        return free[: len(victims)]
 
     def _on_evicted(self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError) -> None:
         """Records that a proposed eviction has succeeded or failed, and schedules the replica again if more keys must

@@ -12,6 +12,7 @@ Rules of this file:
 """
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 
 from raftcache.catalog.metadata import NodeState, ShardMetadata
@@ -67,8 +68,18 @@ class LeaderTransfers:
     """
 
     def __init__(
-        self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, space_guard: SpaceGuard
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        ready_queue: ReadyQueue,
+        log: LogWriter,
+        space_guard: SpaceGuard,
+        prepare: Callable[[Replica, Callable[[], None]], None],
     ) -> None:
+        """Creates the component that moves this node's leaderships. Before each transfer, `prepare` gets the leader and
+        the function that starts the transfer, and calls that at once or when clients have dropped their cached keys.
+        """
+        self._prepare = prepare
         self.draining = False
         """Whether this node is shutting down, and so transfers all its leaderships away."""
         self._env = env
@@ -146,12 +157,21 @@ class LeaderTransfers:
             if not candidates:
                 return NO_REPLICA
             to = ReplicaId(-max(candidates)[-1])
+        if to not in replica.raft.configuration.voters:
+            raise PreconditionFailed(f"replica {to} is not a voter of shard {replica.shard}")
+        self._prepare(replica, partial(self._start_transfer, replica, to, reason))
+        return to
+
+    def _start_transfer(self, replica: Replica, to: ReplicaId, reason: str) -> None:
+        """Makes the Raft core of the leader `replica` hand over to `to`, unless that has ceased to be a voter."""
+        if to not in replica.raft.configuration.voters:
+            return
         replica.raft.transfer_leadership(to)
+        attempts = _attempts_in_term(replica)
         attempts[to] = attempts.get(to, 0) + 1
         name = self._registry.node_name_of(to)
         self._env.observer.event("leader_transfer_started", shard=replica.shard, to=name, reason=reason)
         self._ready_queue.add(replica)
-        return to
 
     def on_transfer_request(self, request: TransferLeaderRequest) -> ReplicaId:
         """Serves an operator's request to transfer a shard's leadership to a given node, or to any voter. The response

@@ -321,7 +321,7 @@ class Replica:
         leader. Reads stay unless the Raft core has refused requests, because a follower can serve them too.
         """
         refused = self.needs_reroute
-        if not (self.writes.has_queued or refused):
+        if not (self.writes.has_queued or self.writes.has_set_aside or refused):
             # The fast path: the engine calls this whenever it steps a follower.
             return []
         released = self.writes.take_queued() + (self.reads.take_queued() if refused else [])

@@ -10,11 +10,16 @@ longer in force, so the usual case, an empty list, costs one test. The gates are
     `SplitGate`       writes wait for the last step of a split, or while they outrun its copy
     `Latches`         writes to a slot wait while an optimistic transaction commits there (`latches`)
 
-Rules of this file:
+The gate of the client cache is a `KeyGate`. It is asked last, and takes single writes out of the queue, so that the
+writes of other keys pass them.
+
+Rules for a `WriteGate`:
 - a gate only delays. It refuses nothing, and a write that waits too long fails at its deadline;
 - writes keep their order: those behind a blocked one wait too;
 - a gate wakes nobody. The queue is tried again when the replica is stepped, and at each tick.
 """
+
+from typing import Protocol
 
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import RaftRole
@@ -36,6 +41,21 @@ class WriteGate:
     def blocks(self, request: Request) -> bool:
         """Returns whether the write must wait. It is called only right after `is_in_force` has returned True."""
         raise NotImplementedError
+
+
+class KeyGate(Protocol):
+    """Keeps single writes out of a leader's log because of the keys that they change, while other writes pass them."""
+
+    def sets_aside(self, request: Request) -> bool:
+        """Returns False if the write may enter the log now. Otherwise the gate takes the write over, and later refuses
+        it or passes it to `PendingWrites.resume`.
+        """
+
+    def has_waiting(self) -> bool:
+        """Returns whether any write that the gate has taken over has not passed it yet."""
+
+    def take_all(self) -> list[Request]:
+        """Removes and returns all writes that the gate has taken over and that have not passed it yet."""
 
 
 class ClockGate(WriteGate):

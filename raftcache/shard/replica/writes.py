@@ -24,7 +24,7 @@ from raftcache.shard.replica.latches import Latches
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.tracing import EntryTraces
-from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, WriteGate
+from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, WriteGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
@@ -83,6 +83,8 @@ class PendingWrites:
         self._eviction_gate = EvictionGate()
         self._gates: list[WriteGate] = [self._clock_gate]
         """The gates that may be in force. It is empty at a leader that holds nothing back."""
+        self._key_gate: KeyGate | None = None
+        """The gate of the client cache, or None if no client can have a key of this shard in its cache."""
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
         """The requests of each proposed entry that is not applied yet, by the entry's index and term."""
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
@@ -103,6 +105,41 @@ class PendingWrites:
         """
         if gate not in self._gates:
             self._gates.append(gate)
+
+    def set_key_gate(self, gate: KeyGate | None) -> None:
+        """Lets `gate` check the keys of each write just before it enters the log, or ends such checks. The writes that
+        the previous gate has set aside return to the queue.
+        """
+        self._reclaim_set_aside()
+        self._key_gate = gate
+
+    @property
+    def has_set_aside(self) -> bool:
+        """Whether any writes wait for clients to drop keys from their caches."""
+        return self._key_gate is not None and self._key_gate.has_waiting()
+
+    def resume(self, writes: list[Request]) -> None:
+        """Queues `writes` again, which have waited for the caches of clients. They go ahead of the ordinary writes,
+        which arrived later.
+        """
+        urgent = [write for write in writes if self._is_urgent(write)]
+        while self._queue and self._is_urgent(self._queue[0]):
+            urgent.append(self._queue.popleft())
+        self._queue.extendleft(reversed([write for write in writes if not self._is_urgent(write)]))
+        for write in urgent:
+            self.enqueue(write)
+
+    def _is_urgent(self, request: Request) -> bool:
+        """Returns whether `enqueue` puts this write ahead of the ordinary ones, which may be waiting for it."""
+        if isinstance(request.operation, (SplitOperation, Evict)):
+            return True
+        return bool(self._latches.by_slot) and self._latches.may_overtake(request)
+
+    def _reclaim_set_aside(self) -> None:
+        """Takes the writes that wait for the caches of clients back into the queue, in the order of their arrival."""
+        if self._key_gate is not None and self._key_gate.has_waiting():
+            unproposed = {*self._queue, *self._key_gate.take_all()}
+            self._queue = deque([each for each in self._pending.at_replica(self._raft.id) if each in unproposed])
 
     def on_role_change(self) -> None:
         """Handles a change of the replica's Raft role: the next time that it leads, writes wait again until it has
@@ -206,7 +243,7 @@ class PendingWrites:
         """Takes the writes for one log entry from the queue. Returns their requests and the commands to encode, in
         which neighbouring plain puts are merged into one `PutMany`.
         """
-        settings = self._settings
+        settings, key_gate = self._settings, self._key_gate
         batch: list[Request] = []
         commands: list[Command | PutRun] = []
         lone: Put | None = None
@@ -216,7 +253,7 @@ class PendingWrites:
             if returned >= REPLY_BYTES_PER_ENTRY:
                 break
             request = self._queue.popleft()
-            if request.replied:
+            if request.replied or (key_gate is not None and key_gate.sets_aside(request)):
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True
@@ -336,6 +373,7 @@ class PendingWrites:
 
     def take_queued(self) -> list[Request]:
         """Removes and returns the queued writes, none of which has been proposed."""
+        self._reclaim_set_aside()
         released = [request for request in self._queue if not request.replied]
         self._queue.clear()
         self.needs_reroute = False
@@ -361,6 +399,7 @@ class PendingWrites:
 
     def clear(self) -> None:
         """Forgets all writes without replying to them."""
+        self._reclaim_set_aside()
         self._queue.clear()
         self._proposed.clear()
 

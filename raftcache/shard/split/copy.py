@@ -23,6 +23,7 @@ from raftcache.catalog.shard_change import Split
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import Index, ShardId
+from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -71,6 +72,7 @@ class SplitContext:
     lifecycle: ReplicaLifecycle
     router: Router
     proposals: InternalProposals
+    caches: ClientCacheHub
 
     def send(self, child: ShardId, operation: Operation, done: Callable[[Result | RaftCacheError], None]) -> None:
         """Sends a write to the leader of the shard `child`, on whichever node. `done` gets its result or an error."""
@@ -236,9 +238,13 @@ class ShardCopy:
                 self._add_next_records(batch, now_ns)
         elif min(tracker.changed_bytes, self._changed_bytes_max) <= last_step_bytes and now_ns >= self._next_pause_ns:
             # One log entry may exceed the limit on changed records, so it is enough that the limit has fallen.
-            self._pauses += 1
-            self._gate.blocks_all, self._pause_began_ns = True, now_ns
-            return
+            # Clients drop their cached copies first, or the paused writes would wait for them too.
+            if self._context.caches.suspend(self.replica):
+                self._pauses += 1
+                self._gate.blocks_all, self._pause_began_ns = True, now_ns
+                return
+            if tracker.changed_bytes > last_step_bytes:
+                batch.add_changed(self._batch_bytes)
         elif tracker.changed_bytes > last_step_bytes:
             # The limit starts at a safe distance, and falls by half of what is copied.
             limit = min(self._changed_bytes_max, tracker.changed_bytes + 4 * last_step_bytes)

@@ -189,6 +189,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "KvService/Batch": {"operations": [{"get": {"key": LARGE}}]},
     "KvService/Pipeline": {"operations": [{"get": {"key": LARGE}}]},
     "KvService/Watch": {"create": {"key": b"k"}},
+    "KvService/Cache": {"hello": {"token": bytes(16)}},
     "KvService/ShardMap": {},
     "AdminService/GetCluster": {},
     "AdminService/ListEvents": {},

@@ -26,3 +26,6 @@ class NoObserver:
 
     def confirmed(self, took_ns: int) -> None:
         del took_ns
+
+    def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
+        del took_ns, grace

@@ -62,7 +62,11 @@ class ServerHarness:
             on_bug=self.bugs.append,
         )
         self.handlers = build_handlers(
-            self.gateway or self.node.gateway(SETTINGS, self.auth), self.administration, self.health, self.node.watches
+            self.gateway or self.node.gateway(SETTINGS, self.auth),
+            self.administration,
+            self.health,
+            self.node.watches,
+            MemoryNode.client_caches,
         )
         self.server: ProtocolServer = build_grpc_server(
             self.kind, self.handlers, self.clients, message_bytes_max=512 << 10

@@ -19,6 +19,7 @@ from raftcache.gateway.grpc.server.handlers import CallResponse, ErrorStatus, Gr
 from raftcache.gateway.routes import LeaderHint, NodeRoute, RoutingTable, ShardRoute
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
 from raftcache.node.admin.model import ClusterInfo, JoinResult, NodeInfo, ReplicaInfo, ShardInfo, SubmitResult
+from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.replica.batch_results import match_results
 from raftcache.shard.request import Consistency, Reply, ReplySink, Request
 from raftcache.shard.watch.hub import WatchHub
@@ -198,6 +199,11 @@ class MemoryNode:
     def watches() -> WatchHub:
         """Raises `Unavailable`, because this node has no log to watch."""
         raise Unavailable("this node keeps no history")
+
+    @staticmethod
+    def client_caches() -> ClientCacheHub:
+        """Raises `Unavailable`, because this node has no leaders that could recall copies."""
+        raise Unavailable("this node gives out no copies")
 
     def gateway(self, settings: GatewaySettings | None = None, auth: AuthBench | None = None) -> Gateway:
         """Returns a new gateway over this node, with the users and roles of `auth` or without access control."""

@@ -1,5 +1,6 @@
 """Whole clusters in one thread, on simulated disks and an in-memory network.
 
+- `caching_client`: a caching client of an in-process cluster, which the test steps.
 - `cluster`: `InProcessCluster`, which runs production nodes under a test's control.
 - `auth_cluster`: an in-process cluster whose nodes check access and serve the admin methods.
 - `balanced_cluster`: such a cluster with empty nodes for the balancer to use.

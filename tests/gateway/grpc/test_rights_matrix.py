@@ -15,7 +15,7 @@ from raftcache.auth.authorizer import TableState
 from raftcache.auth.roles import Access, Role
 from raftcache.gateway.grpc.admin.service import METHODS as ADMIN_METHODS
 from raftcache.gateway.grpc.kv.convert import CONVERTERS, SERVICE
-from raftcache.v1 import kv_pb2, lease_pb2, shard_map_pb2, types_pb2, watch_pb2
+from raftcache.v1 import cache_pb2, kv_pb2, lease_pb2, shard_map_pb2, types_pb2, watch_pb2
 from tests.framework.auth import AuthBench, prefix_role
 from tests.framework.gateway.caller import get_item, put_item
 from tests.framework.gateway.grpc_server import ServerHarness, serving
@@ -89,6 +89,7 @@ REQUESTS: list[tuple[Message, str]] = [
     (kv_pb2.DeleteRangeRequest(lo=PREFIX), "rwRW"),
     (watch_pb2.WatchRequest(create=watch_pb2.WatchCreate(prefix=PREFIX)), "r"),
     (watch_pb2.WatchRequest(create=watch_pb2.WatchCreate(key=FOREIGN)), "R"),
+    (cache_pb2.CacheRequest(hello=cache_pb2.CacheHello(token=bytes(16))), "r"),
     (kv_pb2.BatchRequest(operations=[PUT_OWN, PUT_OWN]), "w"),
     (kv_pb2.BatchRequest(operations=[PUT_FOREIGN, PUT_FOREIGN]), "W"),
     # These name no key. The state machine checks who owns the lease or session.
@@ -151,8 +152,9 @@ def expected_reason(request: Message, needs: str, rights: str) -> str:
     """Returns the reason of the error that a user with `rights` must get for `request`, or "" for success."""
     if not set(needs) <= set(rights):
         return "PERMISSION_DENIED"
-    # The lease does not exist, and the node keeps no history to watch.
-    return {"KeepAliveRequest": "LEASE_EXPIRED", "WatchRequest": "UNAVAILABLE"}.get(type(request).__name__, "")
+    # The lease does not exist, and the node keeps no history to watch and gives out no copies.
+    errors = {"KeepAliveRequest": "LEASE_EXPIRED", "WatchRequest": "UNAVAILABLE", "CacheRequest": "UNAVAILABLE"}
+    return errors.get(type(request).__name__, "")
 
 
 @pytest.fixture

@@ -14,4 +14,5 @@ replies into responses.
 - `scan`: the `Scan` method, which merges pages from all shards.
 - `ranges`: the `DeleteRange` and `RandomKey` methods.
 - `watch`: the `Watch` stream.
+- `cache`: the `Cache` stream, on which clients get copies of keys.
 """

@@ -44,7 +44,11 @@ def test_every_method_of_the_interface_has_a_handler() -> None:
     from raftcache.admin.v1 import admin_pb2, auth_pb2
 
     handlers = build_handlers(
-        MemoryNode().gateway(), MemoryAdministration(), HealthService(SERVICES), MemoryNode.watches
+        MemoryNode().gateway(),
+        MemoryAdministration(),
+        HealthService(SERVICES),
+        MemoryNode.watches,
+        MemoryNode.client_caches,
     )
     services = (
         kv_pb2.DESCRIPTOR.services_by_name["KvService"],

@@ -1,0 +1,246 @@
+"""The copies in a client's memory.
+
+Rules of this file:
+- any thread may call `lookup` and `on_miss`, without a lock. All other methods need the cache's lock;
+- `lookup` reads the clock every time. A flag that a thread sets would stop with a paused process;
+- a copy points to its delegation, and a delegation that has ended never becomes valid again. So a reader that is
+  interrupted in `lookup` cannot combine an old copy with new time;
+- times are seconds on the clock that the store was given.
+"""
+
+import math
+import mmap
+import sys
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+from raftcache.client.model.results import CacheStats, Entry
+
+COPY_OVERHEAD_BYTES: Final = 560
+"""The memory of one copy beyond the bytes of its key and value."""
+NOTE_BYTES: Final = 208
+"""The memory of what the store remembers about one key without a copy."""
+NOTES_PERCENT: Final = 20
+"""The share of a cache's memory that is set aside for such notes."""
+NOTES_MAX: Final = 1 << 17
+SECOND_MISS_SECONDS: Final = 10.0
+"""A key gets a copy if it is missed twice within this time. Copies of colder keys would mostly delay their writers."""
+UNREAD_SECONDS_MAX: Final = 60.0
+"""A copy that was not read for this long is dropped, so that its leader can give another client one."""
+MADV_WIPEONFORK: Final = 18
+"""The flag of madvise(2), since Linux 4.14, for which Python has no name."""
+SECOND_CHANCES_MAX: Final = 16
+"""How many recently read copies one eviction passes over."""
+
+
+class HeldDelegation:
+    """This client's right to answer reads from its copies of one shard's keys, and what it must still tell the leader."""
+
+    def __init__(self, number: int, shard: int, now: float) -> None:
+        self.id = number
+        self.shard = shard
+        self.until = -math.inf
+        """The copies may be served before this time."""
+        self.keys: set[bytes] = set()
+        self.fetching: dict[bytes, float] = {}
+        """The keys whose fetch has no response yet, each with a time before it was sent."""
+        self.to_fetch: list[bytes] = []
+        self.dropped: list[bytes] = []
+        self.read: deque[bytes] = deque()
+        """The keys whose copies have `is_read` set. The reading threads append to it."""
+        self.reports_reads = False
+        self.used_at = self.extend_at = now
+        self.extend_every = 0.25
+
+
+class _Copy:
+    """The cached entry of one key, or its absence."""
+
+    __slots__ = ("delegation", "entry", "expires_at", "is_read", "key", "read_at", "until")
+
+    def __init__(self, key: bytes, entry: Entry | None, delegation: HeldDelegation, asked_at: float) -> None:
+        self.key = key
+        self.entry = entry
+        self.delegation = delegation
+        self.until: float | None = None
+        """For a key with a TTL, the time at which the copy ends."""
+        self.expires_at = math.inf if entry is None else asked_at + entry.ttl
+        self.is_read = False
+        """Whether the copy was read since `read_at`."""
+        self.read_at = asked_at
+
+    def size(self) -> int:
+        """Returns the bytes of memory that this cached key occupies."""
+        return COPY_OVERHEAD_BYTES + 2 * len(self.key) + (0 if self.entry is None else len(self.entry.value))
+
+
+class _EntryDraft:
+    """An object with the memory layout of `Entry` whose fields can be assigned, and which then becomes an `Entry`."""
+
+    __slots__ = Entry.__slots__
+
+
+def _with_ttl(entry: Entry, ttl: float) -> Entry:
+    """Returns `entry` with another `ttl`. The constructor of a frozen dataclass would take four times as long."""
+    draft: Any = _EntryDraft()
+    draft.key, draft.value, draft.version = entry.key, entry.value, entry.version
+    draft.revision, draft.create_revision, draft.age = entry.revision, entry.create_revision, entry.age
+    draft.ttl, draft.lease, draft.type = ttl, entry.lease, entry.type
+    draft.__class__ = Entry
+    return draft  # type: ignore[no-any-return] # a cast would cost a call
+
+
+def _flag_cleared_by_fork() -> mmap.mmap | bytearray:
+    """Returns one byte of memory with the value 1, which Linux sets to 0 in the child of a fork.
+
+    That also works where C code forks without running Python's hooks, as uWSGI does, and reading it is ten times as
+    fast as `getpid`. Other systems get ordinary memory.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            flag = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE)
+            flag.madvise(MADV_WIPEONFORK)
+            flag[0] = 1
+            return flag
+    return bytearray([1])
+
+
+class CopyStore:
+    """The keys that one client has cached, within a limit on memory, and why it has not cached others."""
+
+    def __init__(self, bytes_max: int, now: Callable[[], float]) -> None:
+        """Creates an empty store. `now` returns the seconds of a monotonic clock that counts a suspended machine."""
+        self.now = now
+        self._is_enabled = _flag_cleared_by_fork()
+        self.copy_bytes_max = bytes_max * (100 - NOTES_PERCENT) // 100
+        self.misses: Counter[str] = Counter()
+        self.recalls = 0
+        self._hits = self._evictions = self._bytes = 0
+        self._copies: OrderedDict[bytes, _Copy] = OrderedDict()
+        """The copies, the least recently read first."""
+        self._notes: dict[int, tuple[str, float]] = {}
+        """Why a key has no copy, and from when it may be fetched, by the hash of the key."""
+        self._older_notes: dict[int, tuple[str, float]] = {}
+        self._notes_max = min(NOTES_MAX, (bytes_max - self.copy_bytes_max) // NOTE_BYTES // 2 + 1)
+
+    def lookup(self, key: bytes) -> Entry | Literal[False] | None:
+        """Returns the newest entry of `key`, None if the key is absent, or False if the cache does not know."""
+        copy = self._copies.get(key)
+        if copy is None or not self._is_enabled[0]:
+            return False
+        now = self.now()
+        if now >= copy.delegation.until:
+            return False
+        entry = copy.entry
+        if copy.until is not None and entry is not None:
+            if now >= copy.until:
+                return False
+            entry = _with_ttl(entry, copy.expires_at - now)
+        if not copy.is_read:
+            copy.is_read = True
+            copy.delegation.read.append(copy.key)
+        self._hits += 1
+        return entry
+
+    def disable(self) -> None:
+        """Makes every further `lookup` a miss. It needs no lock."""
+        self._is_enabled[0] = 0
+
+    def on_miss(self, key: bytes) -> bool:
+        """Counts a read of `key` that went to the cluster, by its reason. Returns whether to fetch a copy now."""
+        now, copy = self.now(), self._copies.get(key)
+        if copy is not None:
+            is_lapsed = -math.inf < copy.delegation.until <= now
+            self.misses["expired" if self.is_expired(key) else "lapsed" if is_lapsed else "cold"] += 1
+            return True
+        reason, fetch_from = self._notes.get(hash(key)) or self._older_notes.get(hash(key)) or ("", -math.inf)
+        if now > fetch_from + SECOND_MISS_SECONDS:
+            self.note(key, "cold")
+            self.misses["cold"] += 1
+            return False
+        self.misses[reason] += 1
+        return now >= fetch_from
+
+    def note(self, key: bytes, reason: str, wait_seconds: float = 0.0) -> None:
+        """Remembers why `key` is not cached, and that a read of it may fetch a copy after `wait_seconds`."""
+        if len(self._notes) >= self._notes_max:
+            self._older_notes, self._notes = self._notes, {}
+        self._notes[hash(key)] = (reason, self.now() + wait_seconds)
+
+    def is_expired(self, key: bytes) -> bool:
+        """Returns whether `key` has a copy that may no longer be used because of the key's TTL."""
+        copy = self._copies.get(key)
+        return copy is not None and copy.until is not None and self.now() >= copy.until
+
+    def add(self, key: bytes, entry: Entry | None, delegation: HeldDelegation, valid_ms: int) -> None:
+        """Stores the copy of `key` that was fetched under `delegation`, and evicts others to make space. Unless
+        `valid_ms` is 0, the copy ends so long after it was asked for.
+        """
+        asked_at = delegation.fetching.pop(key)
+        copy = _Copy(key, entry, delegation, asked_at)
+        if valid_ms:
+            copy.until = asked_at + valid_ms / 1000
+        if copy.size() > self.copy_bytes_max:
+            delegation.dropped.append(key)
+            self.note(key, "uncacheable", SECOND_MISS_SECONDS)
+            return
+        self.drop(key)
+        while self._bytes + copy.size() > self.copy_bytes_max:
+            self._evict_one()
+        self._bytes += copy.size()
+        delegation.keys.add(key)
+        self._copies[key] = copy
+
+    def _evict_one(self) -> None:
+        """Drops the copy that was read least recently. Its key must then be missed twice to get another."""
+        for _ in range(SECOND_CHANCES_MAX):
+            oldest = next(iter(self._copies.values()))
+            if not oldest.is_read:
+                break
+            self._copies.move_to_end(oldest.key)
+        self.drop(oldest.key)
+        self.note(oldest.key, "cold", -math.inf)
+        self._evictions += 1
+
+    def drop(self, key: bytes) -> None:
+        """Removes the copy of `key` if there is one, and queues the message that tells its leader."""
+        copy = self._copies.get(key)
+        if copy is not None:
+            self.remove(key, copy.delegation)
+            copy.delegation.dropped.append(key)
+
+    def remove(self, key: bytes, delegation: HeldDelegation) -> None:
+        """Removes the copy of `key` if it was fetched under `delegation`, without telling its leader."""
+        if key in delegation.keys:
+            delegation.keys.remove(key)
+            self._bytes -= self._copies.pop(key).size()
+
+    def take_read(self, delegation: HeldDelegation, count: int) -> list[bytes]:
+        """Returns up to `count` keys of `delegation` that were read from the cache since they were last returned, and
+        makes them the last to be evicted.
+        """
+        now, keys = self.now(), [delegation.read.popleft() for _ in range(min(count, len(delegation.read)))]
+        for key in keys:
+            if key in delegation.keys:
+                copy = self._copies[key]
+                copy.is_read, copy.read_at = False, now
+                self._copies.move_to_end(key)
+        return keys
+
+    def drop_unread(self) -> None:
+        """Drops the copies that were not read for `UNREAD_SECONDS_MAX`."""
+        read_before = self.now() - UNREAD_SECONDS_MAX
+        while self._copies:
+            oldest = next(iter(self._copies.values()))
+            if oldest.is_read or oldest.read_at > read_before:
+                return
+            self.drop(oldest.key)
+
+    def stats(self) -> CacheStats:
+        """Returns the counts of hits and misses, and the current size of the cache. It needs no lock."""
+        misses = dict(self.misses)
+        return CacheStats(
+            self._hits, sum(misses.values()), misses, len(self._copies), self._bytes, self.recalls, self._evictions
+        )

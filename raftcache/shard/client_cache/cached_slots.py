@@ -1,0 +1,79 @@
+"""Keeps the replicated record of the slots whose keys clients may have cached. It is all that the next leader knows of
+the copies.
+
+Rules of this file:
+- a copy leaves only when its slot is in the applied record, and in every record that may still be applied after it;
+- during its grace period, a leader keeps the slots and the duration that it has found, because it may fail too.
+"""
+
+from collections.abc import Callable, Iterable
+
+from raftcache.errors import RaftCacheError
+from raftcache.ids import Slot
+from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import Result, SetCachedSlots
+from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES, SlotOwnership
+
+
+class CachedSlots:
+    """A leader's view of the shard's replicated list of slots in which clients may cache keys. It proposes changes of
+    that list, and knows for how long clients of earlier leaders may still use their caches (the grace period).
+    """
+
+    def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
+        """Reads the list that earlier leaders have left in `ownership`. The grace period begins at `elected_ns`, which
+        must not lie before this leader's election.
+        """
+        self.inherited = decode_slots(ownership.cached_slots)
+        """The slots in which clients of earlier leaders may serve copies. It is emptied after the grace period."""
+        self.recorded: set[Slot] = set()
+        """The slots that this leader has recorded, and in which it may therefore grant copies."""
+        self.is_proposing = False
+        self._is_confirmed = not self.inherited
+        """Whether the log's last record is known to have exactly the slots `recorded`."""
+        self._inherited_ms = ownership.delegation_ms
+        self._grace_ends_ns = elected_ns + ownership.delegation_ms * MS
+        self._shard = ownership.shard
+        self._proposals = proposals
+
+    def maybe_end_grace_period(self, now_ns: int) -> None:
+        """Empties `inherited` if no client of an earlier leader can still answer reads from its cache."""
+        if now_ns >= self._grace_ends_ns:
+            self.inherited.clear()
+            self._inherited_ms = 0
+
+    def is_exactly(self, slots: Iterable[Slot]) -> bool:
+        """Returns whether the replicated list certainly has `slots`, the `inherited` ones, and no others."""
+        return self._is_confirmed and self.recorded == self.inherited.union(slots)
+
+    def propose(self, slots: Iterable[Slot], delegation_ms: int, done: Callable[[], None]) -> None:
+        """Proposes to replace the replicated list by `slots` and the `inherited` ones. The next leader will delay
+        writes to them for at least `delegation_ms`. `done` is called after a success or a failure.
+        """
+        assert not self.is_proposing, f"shard {self._shard} proposes two lists of cached slots at once"
+        proposed = self.inherited.union(slots)
+
+        def on_outcome(outcome: Result | RaftCacheError) -> None:
+            self.is_proposing = False
+            if not isinstance(outcome, RaftCacheError):
+                self.recorded, self._is_confirmed = proposed, True
+            done()
+
+        self.recorded &= proposed
+        self.is_proposing, self._is_confirmed = True, False
+        operation = SetCachedSlots(encode_slots(proposed), max(delegation_ms, self._inherited_ms))
+        self._proposals.propose(self._shard, operation, on_outcome)
+
+
+def encode_slots(slots: set[Slot]) -> bytes:
+    """Returns a bitmap of all hash slots in which the bits of `slots` are set, or no bytes if `slots` is empty."""
+    bitmap = bytearray(SLOT_BITMAP_BYTES if slots else 0)
+    for slot in slots:
+        bitmap[slot >> 3] |= 1 << (slot & 7)
+    return bytes(bitmap)
+
+
+def decode_slots(bitmap: bytes) -> set[Slot]:
+    """Returns the hash slots whose bits are set in `bitmap`."""
+    return {Slot(8 * at + bit) for at, byte in enumerate(bitmap) if byte for bit in range(8) if byte >> bit & 1}

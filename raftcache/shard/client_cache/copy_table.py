@@ -1,0 +1,186 @@
+"""The leader's table of which delegation has a copy of which key.
+
+Rules of this file:
+- a copy counts from the arrival of its fetch until the client says that it has dropped it, or its delegation runs out;
+- after a recall, its key has a *cooldown* without copies. That doubles while recalls follow each other closely, so a
+  key that is written often ends up with one recall a minute.
+"""
+
+from collections import OrderedDict
+from typing import Final
+
+from raftcache.ids import Slot
+from raftcache.shard.client_cache.delegations import CacheTotals, CachingClient, Delegation, RecallNotice
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import slot_of
+
+HOLDERS_MAX: Final = 256
+"""The most clients with a copy of one key. Recalling so many takes the leader about 10 ms."""
+RECALL_KEYS_MAX: Final = 4096
+"""The most keys in one recall. With the longest keys, it has half the 4 MiB that gRPC clients accept by default."""
+COOLDOWN_NS_MIN: Final[int] = 1_000 * MS
+COOLDOWN_NS_MAX: Final[int] = 60_000 * MS
+COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * MS
+"""A key's cooldown doubles if it is recalled again within this time after the last one has ended."""
+COOLDOWNS_MAX: Final = 65_536
+"""The most cooldowns that the leaders of one node remember, in about 20 MB. Beyond it, the oldest are forgotten."""
+
+
+class _KeyHolders:
+    """The clients that may have one key in their caches."""
+
+    __slots__ = ("delegations", "slot", "unacknowledged")
+
+    def __init__(self, slot: Slot) -> None:
+        self.slot = slot
+        self.delegations: list[Delegation] = []
+        """The delegations whose copies were not recalled."""
+        self.unacknowledged = 0
+        """The number of copies that were recalled, and may still be in use."""
+
+
+class CopyTable:
+    """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
+
+    def __init__(self, totals: CacheTotals) -> None:
+        self.delegations: dict[CachingClient, Delegation] = {}
+        self.slots: dict[Slot, int] = {}
+        """The number of keys with copies in each slot that has any."""
+        self.version = 0
+        """A number that rises whenever a waiting write may have become free to go."""
+        self._totals = totals
+        self._holders: dict[tuple[int, bytes], _KeyHolders] = {}
+        self._cooldowns: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
+        """The end and the length of the last cooldown of recently recalled keys, in nanoseconds, oldest first."""
+
+    def has_copies(self, namespace: int, key: bytes) -> bool:
+        """Returns whether any client may have `key` in its cache, or has asked for it."""
+        return (namespace, key) in self._holders
+
+    def is_full(self, namespace: int, key: bytes) -> bool:
+        """Returns whether so many clients cache `key` that no other may."""
+        holders = self._holders.get((namespace, key))
+        return holders is not None and len(holders.delegations) >= HOLDERS_MAX
+
+    def cooldown_ms(self, namespace: int, key: bytes, now_ns: int) -> int:
+        """Returns for how many more milliseconds no client may cache `key` because it was written lately, or 0."""
+        left_ns = self._cooldowns.get((namespace, key), (now_ns, 0))[0] - now_ns
+        holders = self._holders.get((namespace, key))
+        if holders is not None and holders.unacknowledged:
+            left_ns = max(left_ns, COOLDOWN_NS_MIN)
+        return max(0, left_ns // MS)
+
+    def add(self, delegation: Delegation, key: bytes, fetch_number: int) -> None:
+        """Records that the client of `delegation` has asked to cache `key`. It must not have the key already."""
+        holders = self._holders.get((delegation.namespace, key))
+        if holders is None:
+            holders = self._holders[delegation.namespace, key] = _KeyHolders(slot_of(key))
+            self.slots[holders.slot] = self.slots.get(holders.slot, 0) + 1
+        holders.delegations.append(delegation)
+        delegation.keys[key] = fetch_number
+        delegation.client.copies += 1
+        self._totals.copies += 1
+
+    def drop(self, delegation: Delegation, key: bytes) -> None:
+        """Records that the client of `delegation` does not cache `key`. If it was asked to drop the key, only its
+        acknowledgement counts, and this does nothing.
+        """
+        if delegation.keys.pop(key, None) is not None:
+            holders = self._holders[delegation.namespace, key]
+            holders.delegations.remove(delegation)
+            self._on_dropped(delegation, key, holders)
+
+    def _on_dropped(self, delegation: Delegation, key: bytes, holders: _KeyHolders) -> None:
+        """Counts one cached copy of `key` less, and removes the key from the table if that was the last one."""
+        delegation.client.copies -= 1
+        self._totals.copies -= 1
+        if not (holders.delegations or holders.unacknowledged):
+            del self._holders[delegation.namespace, key]
+            self.slots[holders.slot] -= 1
+            if not self.slots[holders.slot]:
+                del self.slots[holders.slot]
+
+    def recall(self, namespace: int, keys: list[bytes], now_ns: int) -> None:
+        """Asks every client that caches any of `keys` to drop them, unless it was asked already. Requests for these keys
+        that have no response yet are refused.
+        """
+        recalled: dict[Delegation, list[bytes]] = {}
+        for key in keys:
+            holders = self._holders.get((namespace, key))
+            if holders is None or not holders.delegations:
+                continue
+            self._start_cooldown(namespace, key, now_ns)
+            while holders.delegations:
+                delegation = holders.delegations.pop()
+                if delegation.keys.pop(key):
+                    delegation.client.refuse(delegation.id, key, "written")
+                    self._on_dropped(delegation, key, holders)
+                else:
+                    holders.unacknowledged += 1
+                    recalled.setdefault(delegation, []).append(key)
+        for delegation, its_keys in recalled.items():
+            self._totals.recalls += len(its_keys)
+            for at in range(0, len(its_keys), RECALL_KEYS_MAX):
+                delegation.recalls_sent += 1
+                notice = RecallNotice(delegation.recalls_sent, its_keys[at : at + RECALL_KEYS_MAX], now_ns)
+                delegation.recalls.append(notice)
+                delegation.client.notify(delegation.id, notice)
+
+    def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
+        """Records that the client of `delegation` has dropped the keys of all its recalls up to `number`."""
+        while delegation.recalls and delegation.recalls[0].number <= number:
+            notice = delegation.recalls.popleft()
+            delegation.client.judge_recall(sent_ns=notice.sent_ns, now_ns=now_ns)
+            self.version += 1
+            for key in notice.keys:
+                holders = self._holders[delegation.namespace, key]
+                holders.unacknowledged -= 1
+                self._on_dropped(delegation, key, holders)
+
+    def end(self, delegation: Delegation, reason: str, now_ns: int) -> None:
+        """Asks the client of `delegation` to drop all its copies of the shard, and gives it no more time. The copies
+        count until the client confirms that, or its time runs out.
+        """
+        if not delegation.is_ending:
+            delegation.is_ending = True
+            delegation.client.refuse(delegation.id, None, reason)
+            if not (delegation.keys or delegation.recalls):
+                self.remove(delegation, now_ns)
+
+    def remove(self, delegation: Delegation, now_ns: int) -> None:
+        """Forgets `delegation` with all its copies, which its client certainly serves no more. It may be repeated."""
+        if delegation.client.delegations.pop(delegation.id, None) is not None:
+            del self.delegations[delegation.client]
+            delegation.is_ending = True
+            self.version += 1
+            self.acknowledge(delegation, delegation.recalls_sent, now_ns)
+            for key in list(delegation.keys):
+                self.drop(delegation, key)
+
+    def _start_cooldown(self, namespace: int, key: bytes, now_ns: int) -> None:
+        """Starts a period in which no client may cache `key`. It is twice as long as the last one if that has only
+        just ended.
+        """
+        cooldowns, before = self._cooldowns, len(self._cooldowns)
+        ended_ns, length_ns = cooldowns.pop((namespace, key), (now_ns, 0))
+        doubled_ns = 2 * length_ns if now_ns < ended_ns + COOLDOWN_DOUBLES_WITHIN_NS else 0
+        length_ns = min(COOLDOWN_NS_MAX, max(COOLDOWN_NS_MIN, doubled_ns))
+        if cooldowns and self._totals.cooldowns >= COOLDOWNS_MAX:
+            cooldowns.popitem(last=False)
+        cooldowns[namespace, key] = (now_ns + length_ns, length_ns)
+        self._totals.cooldowns += len(cooldowns) - before
+
+    def forget_cooldowns(self, now_ns: int) -> None:
+        """Frees the oldest records of recently written keys, as far as they no longer affect who may cache them."""
+        cooldowns = self._cooldowns
+        while cooldowns and next(iter(cooldowns.values()))[0] + COOLDOWN_DOUBLES_WITHIN_NS <= now_ns:
+            cooldowns.popitem(last=False)
+            self._totals.cooldowns -= 1
+
+    def close(self, now_ns: int) -> None:
+        """Tells all clients to drop their copies, and forgets them at once, because this leader proposes no more."""
+        for delegation in list(self.delegations.values()):
+            self.end(delegation, "unavailable", now_ns)
+            self.remove(delegation, now_ns)
+        self._totals.cooldowns -= len(self._cooldowns)
+        self._cooldowns.clear()

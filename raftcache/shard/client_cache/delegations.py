@@ -1,0 +1,194 @@
+"""A caching client as its node sees it: its delegations, and the notices that wait to be sent to it.
+
+The notices of one client leave in the order in which they were made. So a recall never overtakes its copy.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.ids import ShardId
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import KeyEntry
+
+RETRY_MS: Final = {
+    "written": 1_000,
+    "uncacheable": 10_000,
+    "expired": 500,
+    "limit": 1_000,
+    "slow": 10_000,
+    "lapsed": 0,
+    "denied": 1_000,
+    "disabled": 5_000,
+    "unavailable": 200,
+}
+"""Each reason for which a client gets no copy, with the usual time after which it may ask again."""
+SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * MS
+"""A recall counts as slow if its acknowledgement takes longer than this, which is some tens of plain writes."""
+SLOW_RECALLS_MAX: Final = 2
+"""After so many slow recalls in a row, a client loses its copies. A single one may be a garbage collection."""
+SLOW_PENALTY_NS: Final[int] = 60_000 * MS
+"""How long a slow client gets no copies."""
+
+
+@dataclass(slots=True)
+class GrantNotice:
+    """Tells a client that it may serve its cached copies for `valid_ms` after its own clock reading `extend_at`."""
+
+    extend_at: float
+    valid_ms: int
+    report_reads: bool
+    """Whether the client should report which keys it reads, because the namespace evicts keys by their use."""
+
+
+@dataclass(slots=True)
+class CopyNotice:
+    """Gives a client the entry of `key` to keep in its cache. An `entry` of None means that the key is absent."""
+
+    key: bytes
+    entry: KeyEntry | None
+    valid_ms: int
+    """For a key with a TTL, how long after its request the client may use the copy; otherwise 0."""
+
+
+@dataclass(slots=True)
+class RecallNotice:
+    """Tells a client to remove `keys` from its cache, and then to acknowledge `number`."""
+
+    number: int
+    keys: list[bytes]
+    sent_ns: int
+
+
+@dataclass(slots=True)
+class RefusalNotice:
+    """Tells a client that it may not cache `key` or, if that is None, any key of the shard."""
+
+    key: bytes | None
+    reason: str
+    """A key of `RETRY_MS`."""
+    retry_ms: int
+
+
+CacheNotice = GrantNotice | CopyNotice | RecallNotice | RefusalNotice
+"""A message from a shard's leader to a caching client."""
+
+
+class CacheTotals:
+    """The counts that all caching clients and leaders of one node share, for its limits and its metrics."""
+
+    def __init__(self) -> None:
+        self.copies = 0
+        """The copies that clients have or have asked for, including those whose recall is not acknowledged."""
+        self.fetches = 0
+        """The requests for copies that wait in the leaders' queues."""
+        self.cooldowns = 0
+        """The keys of which the leaders remember a recent recall."""
+        self.unsent_bytes = 0
+        self.recalls = 0
+        self.revocations = 0
+        """How many delegations have run out while they had copies."""
+        self.refusals: dict[str, int] = dict.fromkeys(RETRY_MS, 0)
+
+
+class CachingClient:
+    """A client that caches keys of the shards that this node leads. It stands for one gRPC stream, and outlives that
+    stream for as long as the client may still answer reads from its cache.
+    """
+
+    def __init__(
+        self,
+        token: bytes,
+        totals: CacheTotals,
+        send: Callable[[list[tuple[int, CacheNotice]]], None],
+        on_notice: Callable[[CachingClient], None],
+    ) -> None:
+        """Creates a client without copies. `on_notice` is called when a message for it is queued, and must arrange a
+        call of `flush`, which passes the messages to `send`.
+        """
+        self.token = token
+        """The secret by which the client's next stream can release this one's delegations."""
+        self.delegations: dict[int, Delegation] = {}
+        self.is_connected = True
+        self.copies = 0
+        self.unsent_bytes = 0
+        """The bytes of the values in `_notices`, and of the messages that the transport has not taken."""
+        self.penalty_until_ns = 0
+        """Until this time the client gets no copies, because it was slow to acknowledge recalls."""
+        self._slow_recalls = 0
+        self._judged_ns = 0
+        self._totals = totals
+        self._send = send
+        self._on_notice = on_notice
+        self._notices: list[tuple[int, CacheNotice]] = []
+        self._value_bytes = 0
+
+    def notify(self, delegation_id: int, notice: CacheNotice) -> None:
+        """Queues a message for the client, unless its stream has ended."""
+        if self.is_connected:
+            self._notices.append((delegation_id, notice))
+            if isinstance(notice, CopyNotice) and notice.entry is not None:
+                self._value_bytes += len(notice.entry.value)
+                self.count_unsent(len(notice.entry.value))
+            self._on_notice(self)
+
+    def refuse(self, delegation_id: int, key: bytes | None, reason: str, retry_ms: int = 0) -> None:
+        """Tells the client that it may not cache `key` or, if that is None, any key of the delegation's shard. Without
+        `retry_ms`, it may ask again after the time that is usual for `reason`.
+        """
+        self._totals.refusals[reason] += 1
+        self.notify(delegation_id, RefusalNotice(key, reason, retry_ms or RETRY_MS[reason]))
+
+    def flush(self) -> None:
+        """Passes the queued messages to the client's stream, in order."""
+        notices, self._notices = self._notices, []
+        self.count_unsent(-self._value_bytes)
+        self._value_bytes = 0
+        if self.is_connected:
+            self._send(notices)
+
+    def count_unsent(self, size: int) -> None:
+        """Adds `size`, which may be negative, to the bytes that wait to be sent to this client and to all clients."""
+        if self.is_connected:
+            self.unsent_bytes += size
+            self._totals.unsent_bytes += size
+
+    def on_disconnected(self) -> None:
+        """Notes that the client's stream has ended. Its copies still count, because it may not know that yet."""
+        self.count_unsent(-self.unsent_bytes)
+        self.is_connected = False
+
+    def judge_recall(self, *, sent_ns: int, now_ns: int) -> None:
+        """Records how long the client took to drop the copies that it was asked to drop at `sent_ns`. If it was slow
+        several times in a row, `penalty_until_ns` is set. Requests that overlap count once.
+        """
+        if sent_ns >= self._judged_ns:
+            self._judged_ns = now_ns
+            self._slow_recalls = self._slow_recalls + 1 if now_ns - sent_ns > SLOW_ACKNOWLEDGEMENT_NS else 0
+            if self._slow_recalls >= SLOW_RECALLS_MAX:
+                self.penalty_until_ns = now_ns + SLOW_PENALTY_NS
+
+
+class Delegation:
+    """The leader's record of one client's right to answer reads from its cached copies of one shard's keys."""
+
+    def __init__(self, client: CachingClient, number: int, shard: ShardId, namespace: int, namespace_name: str) -> None:
+        self.client = client
+        self.id = number
+        self.shard = shard
+        self.namespace = namespace
+        self.namespace_name = namespace_name
+        self.expires_ns = 0
+        """From this time on, the client certainly serves none of the copies."""
+        self.is_ending = False
+        """Whether the client was told to drop all copies, or has done so. It gets no more time and no more copies."""
+        self.keys: dict[bytes, int] = {}
+        """The keys that the client has or has asked for. The value is 0 once the copy was sent, and until then the
+        number of the fetch.
+        """
+        self.recalls: deque[RecallNotice] = deque()
+        """The recalls that are not acknowledged, oldest first."""
+        self.recalls_sent = 0

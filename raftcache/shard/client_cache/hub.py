@@ -1,0 +1,217 @@
+"""The caching clients of one node, and a `CacheLeader` for each of its leaders whose keys clients may have cached.
+
+A shard from which nobody caches has no `CacheLeader`, and its writes pass no gate.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from raftcache.errors import InvalidRequest, Overloaded
+from raftcache.ids import CATALOG_SHARD, ShardId
+from raftcache.shard.client_cache.delegations import CacheNotice, CachingClient, Delegation
+from raftcache.shard.client_cache.leader import CacheContext, CacheLeader
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.replica.replica import Replica
+from raftcache.time_budget import WorkBudget
+
+FLUSHES_PER_TURN: Final = 64
+"""The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
+FETCH_BYTES_PER_TURN: Final = 1 << 20
+"""The work that all leaders may spend on copies in one event-loop iteration: 256 small keys, or one large value."""
+
+
+@dataclass(slots=True)
+class DelegationUpdate:
+    """One message of a caching client about its copies of one shard. `CacheRequest` in `cache.proto` has the details."""
+
+    acknowledged: int
+    dropped: list[bytes]
+    read: list[bytes]
+    extend_at: float | None
+    fetch: list[bytes]
+    release: bool
+
+
+class ClientCacheHub:
+    """Serves the clients that cache keys of the shards that this node leads. There is one per node, used only on the
+    event loop.
+    """
+
+    def __init__(
+        self, context: CacheContext, lifecycle: ReplicaLifecycle, on_keys_read: Callable[[Replica], None]
+    ) -> None:
+        """Creates the hub without clients. `on_keys_read` is called after keys of a replica may have counted as used,
+        and must pass that on to the eviction policies of the other replicas.
+        """
+        self.totals = context.totals
+        self.clients: dict[bytes, CachingClient] = {}
+        self.leaders: dict[ShardId, CacheLeader] = {}
+        self._context = context
+        self._clock = context.env.clock
+        self._lifecycle = lifecycle
+        self._on_keys_read = on_keys_read
+        self._budget = WorkBudget(self._clock, FETCH_BYTES_PER_TURN)
+        self._busy: dict[CacheLeader, None] = {}
+        self._to_flush: dict[CachingClient, None] = {}
+
+    # --- For the gateway ----------------------------------------------------------------------------------------------
+
+    def connect(
+        self, send: Callable[[list[tuple[int, CacheNotice]]], None], *, token: bytes, previous_token: bytes
+    ) -> CachingClient:
+        """Registers a caching client under its secret `token`. `send` gets the messages for it, each with the number of
+        its delegation. The copies that the client had under `previous_token` count as dropped.
+
+        Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
+        """
+        if token in self.clients:
+            raise InvalidRequest("the token is in use: draw a new one for each stream", metadata={"field": "token"})
+        client, previous = CachingClient(token, self.totals, send, self._on_notice), self.clients.get(previous_token)
+        if previous is not None:
+            for delegation in list(previous.delegations.values()):
+                self.leaders[delegation.shard].copies.remove(delegation, self._clock.monotonic_ns())
+            client.penalty_until_ns = previous.penalty_until_ns
+            self._context.ready_queue.schedule_turn()
+        clients_max = self._context.registry.metadata.settings.client_cache_clients_max
+        if len(self.clients) >= clients_max:
+            self.totals.refusals["limit"] += 1
+            raise Overloaded(f"this node has reached client-cache.clients-max, {clients_max}: read without a cache")
+        self.clients[token] = client
+        return client
+
+    def begin(self, delegation: Delegation, update: DelegationUpdate) -> None:
+        """Lets a client begin to cache keys of a shard under its new `delegation`, and handles its first `update`. The
+        client is told if this node does not lead the shard, or grants no copies of it now.
+        """
+        replica, now_ns = self._context.registry.local(delegation.shard), self._clock.monotonic_ns()
+        if replica is None or replica.shard == CATALOG_SHARD or not (replica.is_clock_synced and replica.is_open):
+            reason = "unavailable"
+        else:
+            reason = (self.leader_of(replica) or self._add_leader(replica, now_ns)).admit(delegation, now_ns)
+        if reason:
+            delegation.client.refuse(delegation.id, None, reason)
+        else:
+            self.update(delegation, update, is_first=True)
+
+    def update(self, delegation: Delegation, update: DelegationUpdate, *, is_first: bool = False) -> None:
+        """Handles a client's message about one of its delegations: it may give copies up, ask for more of them, and ask
+        for time. `is_first` says that the delegation is new.
+        """
+        leader, now_ns = self.leaders[delegation.shard], self._clock.monotonic_ns()
+        if not leader.is_current:
+            self._remove_leader(leader)
+            return
+        leader.copies.acknowledge(delegation, update.acknowledged, now_ns)
+        for key in update.dropped:
+            leader.copies.drop(delegation, key)
+        if update.read:
+            leader.count_reads(delegation, update.read)
+            self._on_keys_read(leader.replica)
+        if update.extend_at is not None:
+            leader.extend(delegation, update.extend_at, now_ns, is_first=is_first)
+        for key in update.fetch:
+            leader.fetch(delegation, key, now_ns)
+        if update.release:
+            leader.copies.remove(delegation, now_ns)
+        if update.release or update.acknowledged:
+            self._context.ready_queue.schedule_turn()
+
+    def end_all(self, client: CachingClient, reason: str) -> None:
+        """Asks `client` to drop all its cached copies, and gives it no more time for them."""
+        for delegation in list(client.delegations.values()):
+            self.leaders[delegation.shard].copies.end(delegation, reason, self._clock.monotonic_ns())
+
+    # --- For the other components -------------------------------------------------------------------------------------
+
+    def on_elected(self, replica: Replica, elected_ns: int) -> None:
+        """Makes a new leader delay the writes to keys that clients of earlier leaders may have cached. Call it when the
+        leader has applied an entry of its term, and before it proposes a write. It must have led at `elected_ns`.
+        """
+        if replica.shard in self.leaders:
+            self._remove_leader(self.leaders[replica.shard])
+        if replica.machine is not None and replica.machine.ownership.cached_slots and replica.is_open:
+            self._add_leader(replica, elected_ns)
+
+    def leader_of(self, replica: Replica) -> CacheLeader | None:
+        """Returns the object that tracks which clients cache keys of the leader `replica`, or None if none can."""
+        leader = self.leaders.get(replica.shard)
+        return leader if leader is not None and leader.is_current else None
+
+    def suspend(self, replica: Replica) -> bool:
+        """Asks all clients to drop their cached copies of the shard that `replica` leads, and grants no new ones for a
+        while. Returns whether none is left. Call it repeatedly until it does.
+        """
+        now_ns = self._clock.monotonic_ns()
+        if not replica.is_clock_synced:
+            return False
+        return (self.leader_of(replica) or self._add_leader(replica, now_ns)).suspend(now_ns)
+
+    def prepare_transfer(self, replica: Replica, start: Callable[[], None]) -> None:
+        """Calls `start`, which should transfer the leadership of `replica`: at once if no client caches its keys, and
+        otherwise when they have dropped them, or after half a second. It is not called if the leadership is lost first.
+        """
+        leader = self.leader_of(replica)
+        if leader is None:
+            start()
+        else:
+            leader.prepare_transfer(start, self._clock.monotonic_ns())
+
+    # --- For the engine -----------------------------------------------------------------------------------------------
+
+    def turn(self) -> None:
+        """Continues the writes and the requests for copies that need wait no longer, and sends the queued messages to
+        the caching clients. The engine calls it in each event-loop iteration in which it runs.
+        """
+        if self._busy:
+            busy, self._busy = self._busy, {}
+            self._budget.restart()
+            for leader in busy:
+                if self.leaders.get(leader.replica.shard) is leader and leader.is_current:
+                    self._advance(leader)
+        if self._to_flush:
+            for client in list(islice(self._to_flush, FLUSHES_PER_TURN)):
+                del self._to_flush[client]
+                client.flush()
+            if self._to_flush:
+                self._context.ready_queue.schedule_turn()
+
+    def _advance(self, leader: CacheLeader) -> None:
+        """Lets one leader continue what waits for the caches of clients. An error stops or rebuilds only its replica."""
+        try:
+            if leader.advance(self._clock.monotonic_ns(), self._budget):
+                self._busy[leader] = None
+            self._on_keys_read(leader.replica)
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(leader.replica, error)
+
+    def tick(self) -> None:
+        """Runs the timers of the leaders whose keys clients cache, and forgets the leaders and clients that are gone."""
+        for leader in list(self.leaders.values()):
+            if leader.is_current and not leader.is_unused:
+                leader.tick(self._clock.monotonic_ns())
+            else:
+                self._remove_leader(leader)
+        self.clients = {token: each for token, each in self.clients.items() if each.is_connected or each.delegations}
+
+    def _add_leader(self, replica: Replica, elected_ns: int) -> CacheLeader:
+        """Begins to track which clients cache keys of `replica`, which has led since `elected_ns` or earlier."""
+        assert replica.shard not in self.leaders, f"shard {replica.shard} has two leaders on one node"
+        leader = self.leaders[replica.shard] = CacheLeader(self._context, replica, elected_ns, self._wake)
+        return leader
+
+    def _remove_leader(self, leader: CacheLeader) -> None:
+        """Stops tracking the cached copies of a replica that no longer leads, or whose keys no client caches."""
+        del self.leaders[leader.replica.shard]
+        leader.close(self._clock.monotonic_ns())
+
+    def _wake(self, leader: CacheLeader) -> None:
+        """Schedules an event-loop iteration in which `leader` continues its waiting work."""
+        self._busy[leader] = None
+        self._context.ready_queue.schedule_turn()
+
+    def _on_notice(self, client: CachingClient) -> None:
+        """Schedules an event-loop iteration that sends the queued messages of `client`."""
+        self._to_flush[client] = None
+        self._context.ready_queue.schedule_turn()

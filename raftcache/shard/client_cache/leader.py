@@ -1,0 +1,416 @@
+"""Grants the delegations and the copies of one shard, during one term of its leader.
+
+    extend ──► earlier recalls acknowledged ──► a majority confirms the leader ──► grant
+    fetch ───► noted in the copy table ──► slot recorded, and the log of that moment applied ──► copy
+
+Rules of this file:
+- a write that was in the log when a fetch arrived is in the copy, and any later write finds the fetch in the copy
+  table. So a fetch needs no read index: its copy is served only under a delegation, which had one;
+- a delegation runs out one duration after its last granted request *arrived*. The client counts `CLIENT_PERCENT` of
+  that from when it *asked*, so it stops first;
+- the extensions of all clients share one linearizable read per tick.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.ids import NO_REPLICA, Index, Slot
+from raftcache.shard.client_cache.cached_slots import CachedSlots
+from raftcache.shard.client_cache.copy_table import CopyTable
+from raftcache.shard.client_cache.delegations import CacheTotals, CopyNotice, Delegation, GrantNotice
+from raftcache.shard.client_cache.recall_gate import RecallGate
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
+from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.replica.shard_clock import TRUSTED_PERCENT
+from raftcache.shard.request import CallbackSink, Reply, Request
+from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.shard.settings import MS
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
+from raftcache.statemachine.model.slots import is_pinned, slot_of
+from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
+from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult, KeyEntry
+from raftcache.time_budget import WorkBudget
+
+CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
+"""The share of a duration that a client may count on its own clock: 0.8 <= (1 - 0.11) / (1 + 0.11)."""
+VALUE_BYTES_MAX: Final = 1 << 20
+"""The largest value that gets copies. A recall waits behind the values that were sent before it."""
+TTL_MS_MIN: Final = 1_000
+"""A key that expires sooner gets no copies."""
+CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
+NODE_UNSENT_BYTES_MAX: Final = 32 << 20
+"""No copies are made while this many bytes wait to be sent to all caching clients of the node."""
+FETCH_WORK_BYTES: Final = 4096
+"""What one fetch counts for in the work of a turn, besides its value."""
+SHRINK_EVERY_NS: Final[int] = 60_000 * MS
+"""The interval at which slots without copies are removed from the record of cached slots."""
+SUSPENSION_NS: Final[int] = 2_000 * MS
+"""How long a leader grants no delegations after it has ended all of them for a split or a leader transfer."""
+TRANSFER_WAIT_NS: Final[int] = 200 * MS
+"""How long a leader transfer waits for clients to drop their copies, and then again for the log to record that."""
+
+
+@dataclass(slots=True, frozen=True)
+class CacheContext:
+    """The components of a node that its leaders need in order to serve caching clients."""
+
+    env: Env
+    registry: ReplicaRegistry
+    ready_queue: ReadyQueue
+    pending: PendingRequests
+    proposals: InternalProposals
+    space: SpaceGuard
+    totals: CacheTotals
+
+
+@dataclass(slots=True)
+class _Extension:
+    """A client's request to use its cached copies for longer, which has no response yet."""
+
+    delegation: Delegation
+    extend_at: float
+    """The client's clock when it asked."""
+    arrived_ns: int
+    recalls_sent: int
+    """The number of the last recall that the client must acknowledge first."""
+
+
+@dataclass(slots=True)
+class _QueuedFetch:
+    """A client's request for a copy of one key, which waits until the log is applied up to `barrier`."""
+
+    delegation: Delegation
+    key: bytes
+    slot: Slot
+    number: int
+    barrier: Index
+
+
+class CacheLeader:
+    """Lets clients cache the keys of one shard, for as long as this node's replica leads it in one term. It grants
+    copies of keys, and delegations, which are the rights to answer reads from such copies for a time.
+    """
+
+    def __init__(
+        self, context: CacheContext, replica: Replica, elected_ns: int, wake: Callable[[CacheLeader], None]
+    ) -> None:
+        """Makes all further writes of `replica` wait for the clients that cache their keys. The replica must have
+        applied an entry of its term, and have led at `elected_ns`. `wake` must arrange a call of `advance`.
+        """
+        assert replica.machine is not None, f"replica {replica.replica_id} leads without a state"
+        self.replica = replica
+        self._machine: StateMachine = replica.machine
+        self._term = replica.raft.term
+        self._context = context
+        self._wake: Callable[[], None] = partial(wake, self)
+        self.copies = CopyTable(context.totals)
+        self.slots = CachedSlots(self._machine.ownership, context.proposals, elected_ns)
+        self.gate = RecallGate(context.env, context.pending, self._machine, self.copies, self.slots, self._wake)
+        self._duration_ms = context.registry.metadata.settings.client_cache_delegation_ms
+        self._extensions: dict[Delegation, _Extension] = {}
+        self._is_confirming = False
+        self._fetches: deque[_QueuedFetch] = deque()
+        self._unrecorded: list[_QueuedFetch] = []
+        """The fetches that wait until the log has recorded their slots."""
+        self._fetch_count = 0
+        self._record_at_ns = 0
+        """No slots are added to the record before this time, so that there is at most one entry per tick."""
+        self._shrink_at_ns = elected_ns + SHRINK_EVERY_NS
+        self._suspended_until_ns = 0
+        self._start_transfer: Callable[[], None] | None = None
+        self._transfer_asked_ns = 0
+        replica.writes.set_key_gate(self.gate)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the replica still runs, and leads in the term for which this object was made."""
+        replica = self.replica
+        return replica.is_leader and replica.raft.term == self._term and self._context.registry.is_running(replica)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no client caches keys of the shard and nothing waits here, so that this object can be closed."""
+        if self.copies.delegations or self.slots.inherited or self._has_waiting_work():
+            return False
+        is_suspended = self._context.env.clock.monotonic_ns() < self._suspended_until_ns
+        return not self._machine.is_open or (self.slots.is_exactly(()) and not is_suspended)
+
+    def _has_waiting_work(self) -> bool:
+        """Returns whether writes, requests for copies or a leader transfer wait for further calls of `advance`."""
+        return self.gate.has_waiting() or bool(self._fetches) or self._start_transfer is not None
+
+    def close(self, now_ns: int) -> None:
+        """Tells the clients to drop their copies, and stops checking the replica's writes. Call it only if `is_unused`
+        holds, or `is_current` does not.
+        """
+        self.copies.close(now_ns)
+        self._context.totals.fetches -= len(self._fetches) + len(self._unrecorded)
+        if self.gate.has_waiting():
+            self._context.ready_queue.add(self.replica)
+        self.replica.writes.set_key_gate(None)
+
+    # --- Delegations --------------------------------------------------------------------------------------------------
+
+    def admit(self, delegation: Delegation, now_ns: int) -> str:
+        """Accepts a client's new `delegation` and returns "", or returns the reason for refusing it. The client may
+        use it only after `extend` has granted it time.
+        """
+        reason = "limit" if delegation.client in self.copies.delegations else self._reason_against(delegation, now_ns)
+        if not reason:
+            delegation.expires_ns = now_ns + self._duration_ms * MS
+            self.copies.delegations[delegation.client] = delegation.client.delegations[delegation.id] = delegation
+        return reason
+
+    def _reason_against(self, delegation: Delegation, now_ns: int) -> str:
+        """Returns why the client of `delegation` may cache no key of the shard at the moment, or "" if it may."""
+        registry, share = self._context.registry, self._machine.namespaces.shares.get(delegation.namespace)
+        if not registry.metadata.settings.client_cache:
+            return "disabled"
+        if is_pinned(delegation.namespace):
+            return "uncacheable"
+        if now_ns < delegation.client.penalty_until_ns:
+            return "slow"
+        if share is None or share.namespace.name != delegation.namespace_name or not self._machine.is_open:
+            return "unavailable"
+        if now_ns < self._suspended_until_ns or self.replica.raft.lead_transferee != NO_REPLICA or registry.restoring:
+            return "unavailable"
+        # A new duration takes effect when this object has become unused, and the next client makes another.
+        if self._duration_ms != registry.metadata.settings.client_cache_delegation_ms:
+            return "unavailable"
+        return "written" if self.gate.expects_end_of(delegation, now_ns) else ""
+
+    def extend(self, delegation: Delegation, extend_at: float, now_ns: int, *, is_first: bool) -> None:
+        """Queues a client's request to use its cached copies for longer. `extend_at` is the client's clock reading,
+        which the response repeats. The first request of a delegation does not wait for the next tick.
+        """
+        if reason := self._reason_against(delegation, now_ns):
+            self.copies.end(delegation, reason, now_ns)
+            return
+        self._extensions[delegation] = _Extension(delegation, extend_at, now_ns, delegation.recalls_sent)
+        if is_first or 4 * self._context.env.settings.tick_ns > self._duration_ms * MS:
+            self._confirm_leadership(now_ns)
+
+    def _confirm_leadership(self, now_ns: int) -> None:
+        """Starts a linearizable read, whose success proves that this replica still led after the queued requests for
+        time had arrived. Requests of clients that owe an acknowledgement stay queued.
+        """
+        if self._is_confirming:
+            return
+        due = []
+        for delegation, extension in list(self._extensions.items()):
+            # A client that got time without acknowledging could hold up a write for ever.
+            if not delegation.recalls or delegation.recalls[0].number > extension.recalls_sent:
+                due.append(self._extensions.pop(delegation))
+        if due:
+            self._is_confirming = True
+            slot, deadline_ns = self._machine.ranges[0][0], now_ns + self._duration_ms * MS
+            read = Request(None, CheckUnchanged([]), slot, deadline_ns, self.replica.shard, local_only=True)
+            read.replica = self.replica.replica_id
+            self._context.pending.add(read, CallbackSink(partial(self._on_confirmed, due)))
+            self.replica.reads.enqueue(read)
+            self._context.ready_queue.add(self.replica)
+
+    def _on_confirmed(self, extensions: list[_Extension], reply: Reply) -> None:
+        """Grants the requests for time in `extensions`, if `reply` proves that this replica was still the leader."""
+        self._is_confirming = False
+        if isinstance(reply.result, RaftCacheError) or not self.is_current:
+            return
+        valid_ms, policies = self._duration_ms * CLIENT_PERCENT // 100, self._machine.table.eviction_policies
+        for extension in extensions:
+            delegation = extension.delegation
+            if not delegation.is_ending:
+                delegation.expires_ns = extension.arrived_ns + self._duration_ms * MS
+                grant = GrantNotice(extension.extend_at, valid_ms, delegation.namespace in policies)
+                delegation.client.notify(delegation.id, grant)
+
+    def count_reads(self, delegation: Delegation, keys: list[bytes]) -> None:
+        """Tells the eviction policy that the client of `delegation` has read `keys` from its cache."""
+        table = self._machine.table
+        policy = table.eviction_policies.get(delegation.namespace)
+        if policy is not None:
+            used = [key for key in keys if key in delegation.keys and policy.on_read(key)]
+            table.hits.setdefault(delegation.namespace, []).extend(used)
+
+    # --- Copies -------------------------------------------------------------------------------------------------------
+
+    def fetch(self, delegation: Delegation, key: bytes, now_ns: int) -> None:
+        """Refuses or queues a client's request for a copy of `key`. Once it is queued, writes of the key notice it."""
+        if delegation.is_ending or delegation.keys.get(key):
+            return
+        client, totals, namespace, slot = delegation.client, self._context.totals, delegation.namespace, slot_of(key)
+        copies_max = self._context.registry.metadata.settings.client_cache_copies_max
+        cooldown_ms = self.copies.cooldown_ms(namespace, key, now_ns)
+        # An eviction names a longer key by its digest, which the gate would not recognize.
+        if not 0 < len(key) <= PLAIN_KEY_BYTES_MAX:
+            client.refuse(delegation.id, key, "uncacheable")
+        elif key in delegation.keys or not self._machine.table.owned[slot]:
+            client.refuse(delegation.id, key, "unavailable")
+        elif cooldown_ms or self.gate.expects_write_to(slot):
+            client.refuse(delegation.id, key, "written", cooldown_ms)
+        elif max(totals.copies, totals.fetches, 4 * client.copies) >= copies_max or self.copies.is_full(namespace, key):
+            client.refuse(delegation.id, key, "limit")
+        else:
+            self._fetch_count += 1
+            totals.fetches += 1
+            self.copies.add(delegation, key, self._fetch_count)
+            self._fetches.append(_QueuedFetch(delegation, key, slot, self._fetch_count, self.replica.raft.last_index))
+            self._wake()
+
+    def _serve_fetches(self, now_ns: int, budget: WorkBudget) -> None:
+        """Responds to the queued requests for copies whose part of the log is applied, until `budget` is spent.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        """
+        machine, fetches = self._machine, self._fetches
+        while fetches and fetches[0].barrier <= machine.applied_index and not machine.mid_command:
+            if budget.spent():
+                self._wake()
+                return
+            fetch, before_bytes = fetches.popleft(), machine.table.work_bytes
+            self._context.totals.fetches -= 1
+            delegation = fetch.delegation
+            if delegation.keys.get(fetch.key) == fetch.number and not delegation.is_ending:
+                reason = self._reason_against(delegation, now_ns) or self._send_copy(fetch, now_ns)
+                if reason:
+                    self.copies.drop(delegation, fetch.key)
+                    delegation.client.refuse(delegation.id, fetch.key, reason)
+            budget.charge(FETCH_WORK_BYTES + machine.table.work_bytes - before_bytes)
+
+    def _send_copy(self, fetch: _QueuedFetch, now_ns: int) -> str:
+        """Reads the key of `fetch`, and returns the reason why the client may not cache it. If there is none, it returns
+        "" and sends the copy, or keeps the request until the log has recorded its slot.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        """
+        delegation, machine, totals = fetch.delegation, self._machine, self._context.totals
+        if delegation.client.unsent_bytes >= CLIENT_UNSENT_BYTES_MAX or totals.unsent_bytes >= NODE_UNSENT_BYTES_MAX:
+            return "unavailable"
+        result = machine.read(Get(fetch.key, delegation.namespace), fetch.slot, self.replica.clock.now_ms(now_ns))
+        if not isinstance(result, GetResult):
+            return "uncacheable"
+        entry, valid_ms = result.entry, 0
+        if machine.hid_early:
+            return "expired"  # Its expiry is not in the log yet, so the next leader could bring it back.
+        if entry is not None and (entry.lease or len(entry.value) > VALUE_BYTES_MAX):
+            return "uncacheable"
+        if entry is not None and entry.expiry_ms:
+            valid_ms = copy_lifetime_ms(entry, machine.clock_ms)
+            if valid_ms <= 0 or entry.ttl_ms < TTL_MS_MIN:
+                return "expired"
+        if fetch.slot in self.slots.recorded:
+            delegation.keys[fetch.key] = 0
+            delegation.client.notify(delegation.id, CopyNotice(fetch.key, entry, valid_ms))
+        elif self._context.space.delete_refusal(self.replica):
+            return "limit"
+        else:
+            totals.fetches += 1
+            self._unrecorded.append(fetch)
+        return ""
+
+    def _record_slots(self, slots: set[Slot]) -> None:
+        """Proposes `slots` as the replicated list of slots with cached keys, unless it has just these, another such
+        proposal is in flight, or the log has no space.
+        """
+        if not (self.slots.is_proposing or self.slots.is_exactly(slots)):
+            if self._machine.is_open and not self._context.space.delete_refusal(self.replica):
+                self.slots.propose(slots, self._duration_ms, self._retry_unrecorded)
+
+    def _retry_unrecorded(self) -> None:
+        """Queues the requests for copies again that have waited for the log to record their slots."""
+        self._fetches.extendleft(reversed(self._unrecorded))
+        self._unrecorded = []
+        self._wake()
+
+    # --- Progress -----------------------------------------------------------------------------------------------------
+
+    def advance(self, now_ns: int, budget: WorkBudget) -> bool:
+        """Continues the writes, the requests for copies and the leader transfer that need wait no longer. Returns
+        whether any still wait, so that it must be called again after the node's next event.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        """
+        if ready := self.gate.take_ready(now_ns):
+            self.replica.writes.resume(ready)
+            self._context.ready_queue.add(self.replica)
+        self._serve_fetches(now_ns, budget)
+        if self._start_transfer is not None:
+            self._advance_transfer(self._start_transfer, now_ns)
+        elif self._unrecorded and now_ns >= self._record_at_ns:
+            self._record_at_ns = now_ns + self._context.env.settings.tick_ns
+            self._record_slots(self.slots.recorded.union([fetch.slot for fetch in self._unrecorded]))
+            if not self.slots.is_proposing:
+                self._retry_unrecorded()
+        return self._has_waiting_work()
+
+    def tick(self, now_ns: int) -> None:
+        """Forgets the copies of clients whose time has run out, starts to grant time to those that have asked, and
+        removes slots without copies from the replicated list when that is due.
+        """
+        copies = self.copies
+        for delegation in list(copies.delegations.values()):
+            if now_ns >= delegation.expires_ns:
+                self._context.totals.revocations += bool(delegation.keys or delegation.recalls)
+                copies.end(delegation, "lapsed", now_ns)
+                copies.remove(delegation, now_ns)
+        copies.forget_cooldowns(now_ns)
+        self.slots.maybe_end_grace_period(now_ns)
+        self.gate.tick(now_ns)
+        self._confirm_leadership(now_ns)
+        if not self.slots.inherited and (now_ns >= self._shrink_at_ns or not copies.delegations):
+            self._shrink_at_ns = now_ns + SHRINK_EVERY_NS
+            self._record_slots(set(copies.slots))
+        if self._unrecorded:
+            self._wake()
+
+    def suspend(self, now_ns: int) -> bool:
+        """Asks all clients to drop their copies of the shard, and grants none for `SUSPENSION_NS`. Returns whether no
+        client of this leader or of an earlier one can still answer a read from its cache.
+        """
+        self._suspended_until_ns = now_ns + SUSPENSION_NS
+        for delegation in list(self.copies.delegations.values()):
+            self.copies.end(delegation, "unavailable", now_ns)
+        return not (self.copies.delegations or self.slots.inherited)
+
+    def prepare_transfer(self, start: Callable[[], None], now_ns: int) -> None:
+        """Asks all clients to drop their copies, records in the log that they have, and then calls `start`, which
+        should transfer the leadership. So the next leader delays only writes to the slots of clients that did not
+        respond. A second call replaces `start`.
+        """
+        if self._start_transfer is None:
+            self._transfer_asked_ns = now_ns
+        self._start_transfer = start
+        self.suspend(now_ns)
+        self._wake()
+
+    def _advance_transfer(self, start: Callable[[], None], now_ns: int) -> None:
+        """Calls `start` once the clients have dropped their copies and the log says so, or that has taken too long."""
+        waited_ns = now_ns - self._transfer_asked_ns
+        if self.copies.delegations and waited_ns < TRANSFER_WAIT_NS:
+            return
+        self._record_slots(set(self.copies.slots))
+        if not self.slots.is_proposing or waited_ns >= 2 * TRANSFER_WAIT_NS:
+            self._start_transfer = None
+            start()
+
+
+def copy_lifetime_ms(entry: KeyEntry, logged_ms: int) -> int:
+    """Returns for how many milliseconds a client may cache `entry`, which has a TTL and was just read. The result may
+    be negative. `logged_ms` is the shard's time in the last applied log entry.
+
+    The copy ends before any leader can expire the key, and before a read would have to renew its sliding TTL.
+    """
+    # The next leader counts from the last entry on its own clock, so the margin for drift must cover all of that time.
+    margin_ms = -(-(entry.expiry_ms - logged_ms) * (100 - CLIENT_PERCENT) // 100)
+    until_renewal_ms = entry.ttl_ms - entry.sliding_ms * RENEW_BELOW_PERCENT // 100
+    return min(entry.ttl_ms - margin_ms, until_renewal_ms * CLIENT_PERCENT // 100)

@@ -1,0 +1,83 @@
+"""Decides which cached copies an operation would make stale. Every write passes here before it enters the log.
+
+An operation that this file does not know ends all copies of its shard, which is safe and slow. A test fails until it is
+listed, and another compares the answers with what the state machine really changes.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.statemachine.operations import (
+    AbortSplit,
+    CloseSession,
+    CollectGarbage,
+    DeleteKeys,
+    DeleteMany,
+    Evict,
+    Expire,
+    GrantLease,
+    ImportRecords,
+    KeepAlive,
+    KeyOperation,
+    Lock,
+    OpenSession,
+    OpenShard,
+    Operation,
+    OptimisticCommit,
+    Purge,
+    PutMany,
+    Renew,
+    Restore,
+    RevokeLease,
+    SetCachedSlots,
+    SetNamespaces,
+    Transaction,
+)
+
+
+@dataclass(slots=True)
+class WrittenKeys:
+    """The keys of one namespace that an operation may change, whatever its conditions turn out to be."""
+
+    namespace: int
+    keys: list[bytes]
+
+
+@dataclass(slots=True)
+class WrittenNamespaces:
+    """Says that an operation may change every key of its shard, except in the namespaces that are `kept`."""
+
+    kept: dict[int, str]
+    """The name of each unaffected namespace, by its number. A namespace that had another name before is affected."""
+
+
+_HARMLESS: Final[frozenset[type[Operation]]] = frozenset(
+    [
+        # These change no key of a client.
+        *(OpenSession, CloseSession, SetCachedSlots, CollectGarbage, AbortSplit, GrantLease, KeepAlive, Lock),
+        # A copy ends before its key expires, and a renewal only postpones the expiry.
+        *(Expire, Renew),
+        # There are no copies of leased keys, in pinned or dropped namespaces, or in a shard that has not opened.
+        *(RevokeLease, DeleteKeys, Purge, ImportRecords, OpenShard),
+    ]
+)
+
+
+def written_by(operation: Operation) -> WrittenKeys | WrittenNamespaces | None:
+    """Returns the keys or namespaces that clients must remove from their caches before the write `operation` may enter
+    the log, or None if it cannot make any cached copy stale.
+    """
+    if isinstance(operation, KeyOperation):
+        return WrittenKeys(operation.namespace, [operation.key])
+    if isinstance(operation, (PutMany, DeleteMany, Evict)):
+        return WrittenKeys(operation.namespace, operation.keys)
+    if isinstance(operation, Transaction):
+        branches = operation.then + operation.otherwise
+        return WrittenKeys(operation.namespace, [each.key for each in branches if each.writes()])
+    if isinstance(operation, OptimisticCommit):
+        return WrittenKeys(operation.namespace, [each.key for each in operation.changes if each.writes()])
+    if isinstance(operation, Restore):
+        return WrittenKeys(operation.namespace, [saved.key for saved in operation.keys])
+    if isinstance(operation, SetNamespaces):
+        return WrittenNamespaces({of.namespace.number: of.namespace.name for of in operation.allocation.shares})
+    return None if type(operation) in _HARMLESS else WrittenNamespaces({})
