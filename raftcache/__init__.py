@@ -40,7 +40,7 @@ from importlib import import_module
 
 _HOMES = {
     "raftcache.client.async_client": ("AsyncClient",),
-    "raftcache.client.caching.decorator": ("cached",),
+    "raftcache.client.caching.decorator": ("CacheInfo", "cached"),
     "raftcache.client.model.errors": (
         "AmbiguousResult",
         "ClientClosed",

@@ -1,6 +1,7 @@
 """The types of what `__init__.py` imports when it is first used; a test holds the two together."""
 
 from raftcache.client.async_client import AsyncClient as AsyncClient
+from raftcache.client.caching.decorator import CacheInfo as CacheInfo
 from raftcache.client.caching.decorator import cached as cached
 from raftcache.client.flows.leases import Lease as Lease
 from raftcache.client.flows.leases import Lock as Lock

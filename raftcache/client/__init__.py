@@ -17,6 +17,7 @@
 - `watch`: `Watch` and `AsyncWatch`, which yield the changes of keys.
 - `watch_stream`: the stream behind a watch, which reconnects and resumes.
 - `lock_contexts`: the `with` blocks and decorators of leases, locks and elections.
+- `refresh_workers`: the threads and tasks in which `@cached` recomputes results in the background.
 - `caching`: the `@cached` decorator, built on both clients.
 - `local_cache`: the copies of hot keys from which a client with a `Cache` answers reads.
 - `transport`: connections, over the client's own HTTP/2 or over grpcio.

@@ -22,6 +22,7 @@ from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import Operation
 from raftcache.client.model.options import ClientOptions
+from raftcache.client.refresh_workers import RefreshTasks
 from raftcache.client.sync_driver import new_core
 from raftcache.client.transport.async_transport import AsyncTransport
 
@@ -38,6 +39,7 @@ class AsyncDriver:
         self.process_id = os.getpid()
         self.loop = loop
         self.transport = _transport_class(options)(options, loop)
+        self.refreshes = RefreshTasks()
 
     async def run(self, flow: Flow[T]) -> T:
         """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
@@ -67,8 +69,9 @@ class AsyncDriver:
 
     async def close(self) -> None:
         """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
-        which ends the calls in flight. It may be called again.
+        which ends the calls in flight. Background refreshes get some time to finish first. It may be called again.
         """
+        await self.refreshes.close()
         core = self.core
         if core.cache is not None:
             await asyncio.to_thread(core.cache.close)

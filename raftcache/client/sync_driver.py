@@ -18,6 +18,7 @@ from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause,
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
+from raftcache.client.refresh_workers import RefreshThreads
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 
@@ -146,6 +147,7 @@ class SyncDriver:
         self.core = new_core(options, Event, cluster)
         self.process_id = os.getpid()
         self.transport = transport
+        self.refreshes = RefreshThreads()
 
     def run(self, flow: Flow[T]) -> T:
         """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
@@ -182,8 +184,9 @@ class SyncDriver:
 
     def close(self) -> None:
         """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
-        which ends the calls in flight. It may be called again.
+        which ends the calls in flight. Background refreshes get some time to finish first. It may be called again.
         """
+        self.refreshes.close()
         core = self.core
         if core.cache is not None:
             core.cache.close()

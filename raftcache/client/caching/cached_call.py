@@ -20,6 +20,8 @@ Rules of this file:
 - a caller that takes over an overdue claim keeps its token, and the first to finish stores the result. Otherwise a
   function that is always slower than `compute_timeout` would never be cached;
 - a call made by the computation of the same key, also from a task that it has started, does not wait for its own claim;
+- a background refresh takes the same claim, and only while the result that its caller saw is still valid. Its arguments
+  may be older than an invalidation that came while it was queued;
 - all requests but those of an invalidation go through the client's `CircuitBreaker`;
 - ages are read from remaining TTLs: the clocks of clients are never compared.
 """
@@ -58,6 +60,10 @@ POLL_SECONDS_MAX = 0.2
 little to a short computation, and a long one is polled five times a second.
 """
 TOKEN_BYTES = 16
+REFRESH_AHEAD_FRACTION = 0.25
+"""The final part of a result's TTL in which a hit starts a background refresh, if the result has no stale period. A
+result that is read all the time is then computed a third more often.
+"""
 COMPUTATIONS_AWAITED_MAX = 2
 """How many computations by other callers one caller waits for before it computes by itself. One may die and the next
 succeed; but if results are never stored, callers must not queue up.
@@ -89,6 +95,8 @@ class CachePolicy:
     jitter: float
     compute_timeout: float
     codec: Codec
+    background: bool = False
+    """Whether an old result is recomputed in the background, instead of by the caller that finds it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +107,10 @@ class CacheHit:
 
     value: Any
     fresh: bool
+    needs_refresh: bool
+    """Whether the caller should start a background refresh of this result."""
+    revision: int
+    """The revision at which this result was stored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +144,8 @@ class _Lookup:
 
 class CachedCall:
     """Performs the cache operations for one call of a `@cached` function. Its user calls `lookup` first, `store` with
-    the computed result after a miss, and `release` in any case.
+    the computed result after a miss, and `release` in any case. A background refresh calls `claim_refresh` in place of
+    `lookup`.
     """
 
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
@@ -156,6 +169,11 @@ class CachedCall:
         self._awaited_claims: set[int] = set()
         """The revisions of other callers' claims that this call has waited for, to count their computations."""
 
+    @property
+    def identity(self) -> tuple[bytes, ...]:
+        """A value that is equal for the calls of one client that have the same cached result and the same tags."""
+        return (self._key, self._variant, *self._tag_keys)
+
     def lookup(self) -> Flow[CacheHit | None]:
         """Returns the cached result of this function call, and waits for it if another caller is computing it. Returns
         None if this caller must compute it.
@@ -170,7 +188,7 @@ class CachedCall:
         while True:
             found = yield from self._read()
             hit = self._validate(found)
-            if hit is not None and hit.fresh:
+            if hit is not None and (hit.fresh or self._policy.background):
                 return hit
             if (yield from self._try_claim(found)):
                 return None
@@ -183,10 +201,21 @@ class CachedCall:
             yield Pause(pause)
             pause = min(2 * pause, POLL_SECONDS_MAX)
 
+    def claim_refresh(self, revision: int) -> Flow[bool]:
+        """Tries to become the only caller that recomputes the result that was stored at `revision`, and returns whether
+        that succeeded. It returns False at once if another caller is computing, or that result is no longer valid.
+
+        Raises: `CircuitOpen` if the cluster has timed out a moment ago, so that no request is sent.
+        """
+        self._core.breaker.admit(self._shards())
+        found = yield from self._read()
+        hit = self._validate(found)
+        return hit is not None and hit.revision == revision and (yield from self._try_claim(found))
+
     def store(self, data: bytes | None) -> Flow[None]:
         """Writes the function's encoded result to the cache; `data` is None for a result of None.
 
-        Nothing is stored unless `lookup` gave this caller the right to compute the result, or if the key was
+        Nothing is stored unless this caller has claimed the right to compute the result, or if the key was
         invalidated since.
         """
         policy, claim = self._policy, self._claim
@@ -253,7 +282,11 @@ class CachedCall:
             value = None if is_none else self._policy.codec.decode(entry.value[_HEADER.size :])
         except ValueError:
             return None
-        return CacheHit(value, fresh=entry.ttl > stale_seconds)
+        policy = self._policy
+        # The shortest TTL that jitter allows is used, so that a new result never needs a refresh at once.
+        ahead_seconds = REFRESH_AHEAD_FRACTION * (policy.negative_ttl if is_none else policy.ttl) * (1 - policy.jitter)
+        needs_refresh = policy.background and entry.ttl <= (stale_seconds or ahead_seconds)
+        return CacheHit(value, fresh=entry.ttl > stale_seconds, needs_refresh=needs_refresh, revision=entry.revision)
 
     def _try_claim(self, found: _Lookup) -> Flow[bool]:
         """Tries to become the only caller that computes the missing result, by writing a marker key in a transaction,

@@ -6,19 +6,23 @@ import functools
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, ParamSpec, Protocol, TypeVar, cast
+from dataclasses import dataclass, replace
+from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
 
 from raftcache.client.async_client import AsyncClient
+from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.caching.cache_keys import CallKey, KeyTemplate, canonical_text, custom_key
-from raftcache.client.caching.cached_call import CachedCall, CachePolicy
+from raftcache.client.caching.cached_call import CachedCall, CacheHit, CachePolicy
 from raftcache.client.caching.function_identity import identify
 from raftcache.client.flows.circuit_breaker import CircuitOpen
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow
 from raftcache.client.model import codecs
 from raftcache.client.model.codecs import Codec
+from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.expiry import Duration, to_milliseconds
 from raftcache.client.sync_client import Client
+from raftcache.client.sync_driver import SyncDriver
 from raftcache.errors import InvalidRequest, RaftCacheError
 
 P = ParamSpec("P")
@@ -28,14 +32,35 @@ T_co = TypeVar("T_co", covariant=True)
 _LOG = logging.getLogger("raftcache.cached")
 
 
+@dataclass(slots=True)
+class CacheInfo:
+    """The statistics of one `@cached` function in this process, as its `cache_info()` returns them."""
+
+    hits: int = 0
+    """The calls that got a cached result, including those that waited for another caller to compute it."""
+    misses: int = 0
+    """The calls that ran the function themselves."""
+    stale_hits: int = 0
+    """The hits whose result was past its `ttl`."""
+    refreshes: int = 0
+    """The runs of the function that were started in the background."""
+    refreshes_failed: int = 0
+    """The background refreshes that ended with an error of the function, the codec or the cluster."""
+    refreshes_dropped: int = 0
+    """The background refreshes that were refused, because the client's queue was full or the client was closing."""
+
+
 class CachedFunction(Protocol[P, T_co]):
-    """The type of a function that `cached` has decorated: it is called as before, and has an `invalidate` method."""
+    """The type of a function that `cached` has decorated: it is called as before, and has two more methods."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Returns the cached result for these arguments, or calls the original function and caches its result."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Deletes the cached result for these arguments. Await it if the function is a coroutine function."""
+
+    def cache_info(self) -> CacheInfo:
+        """Returns a copy of this function's counts of hits, misses and refreshes in this process. It sends no request."""
 
     def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]":
         """Tells type checkers that a cached function can be used as a method, which binds `self` as any function
@@ -51,6 +76,7 @@ def cached(
     tags: Sequence[str] | Callable[..., Iterable[str]] = (),
     negative_ttl: Duration | None = None,
     stale_ttl: Duration | None = None,
+    refresh: Literal["caller", "background"] = "caller",
     jitter: float = 0.1,
     codec: Codec = codecs.JSON,
     compute_timeout: Duration = 30.0,
@@ -60,10 +86,14 @@ def cached(
     result, and the others wait for it.
 
     A function needs a `Client`, a coroutine function an `AsyncClient`. Exceptions are not cached.
+    `function.cache_info()` returns the counts of hits and misses as a `CacheInfo`.
 
     - `ttl`: how long a result is fresh. `negative_ttl` is the same for None. `jitter` shortens each by up to this
       fraction.
     - `stale_ttl`: for this much longer, callers get the old result while another caller computes the new one.
+    - `refresh`: who recomputes an old result. With `"caller"`, the first caller that finds it stale does, and waits.
+      With `"background"`, that caller gets the old result, and a thread or task of the client calls the function.
+      Without `stale_ttl`, a hit in the last quarter of the TTL starts that. Errors of such a refresh are only logged.
     - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the
       function's name with all arguments. `function.invalidate(...)` deletes one result, `client.invalidate_tag` all
       with a tag.
@@ -76,6 +106,10 @@ def cached(
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter must be at least 0 and below 1, not {jitter!r}", metadata={"field": "jitter"})
+    if refresh not in ("caller", "background"):
+        raise InvalidRequest(
+            f'refresh must be "caller" or "background", not {refresh!r}', metadata={"field": "refresh"}
+        )
     if not isinstance(codec, Codec):
         raise TypeError(f"codec must be a Codec such as `codecs.JSON`, not {codec!r}")
     policy = CachePolicy(
@@ -85,6 +119,7 @@ def cached(
         jitter=jitter,
         compute_timeout=to_milliseconds("compute_timeout", compute_timeout) / 1000,
         codec=codec,
+        background=refresh == "background",
     )
 
     def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
@@ -95,6 +130,7 @@ def cached(
         # A real function, so that it works as a method and frameworks see whether to await it.
         wrapper: Any = functools.wraps(function)(call)
         wrapper.invalidate = invalidate
+        wrapper.cache_info = cache.info
         return cast(CachedFunction[P, T], wrapper)
 
     return decorate
@@ -123,8 +159,20 @@ def _key_maker(
     return default_key
 
 
+@dataclass(slots=True)
+class _RefreshRequest:
+    """A call of a `@cached` function that has found an old result, and is to be repeated in the background."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    identity: tuple[bytes, ...]
+    """The cache key and tags that the arguments had during the call (`CachedCall.identity`)."""
+    revision: int
+    """The revision at which the old result was stored."""
+
+
 class _FunctionCache:
-    """The cache settings of one function that `cached` has decorated. It builds the function's wrappers."""
+    """The settings and statistics of one function that `cached` has decorated. It builds the function's wrappers."""
 
     def __init__(
         self,
@@ -142,6 +190,12 @@ class _FunctionCache:
         self._key_of = key_of
         self._tags = tags if callable(tags) else [KeyTemplate(tag) for tag in _tag_list(tags)]
         self._fail_open = fail_open
+        # The counters have no lock, which a forked child could inherit in the locked state.
+        self._info = CacheInfo()
+
+    def info(self) -> CacheInfo:
+        """Returns a copy of the function's counts of hits, misses and refreshes in this process."""
+        return replace(self._info)
 
     def for_threads(self, client: Client) -> tuple[Callable[..., Any], Callable[..., Any]]:
         """Returns the caching wrapper of the function for a `Client`, and the wrapper's `invalidate` function."""
@@ -151,7 +205,14 @@ class _FunctionCache:
             cached_call = self._new_call(driver.core, args, kwargs)
             try:
                 hit = driver.run(self._with_fail_open(cached_call.lookup()))
+                self._count(hit)
                 if hit is not None:
+                    if hit.needs_refresh:
+                        request = _RefreshRequest(args, kwargs, cached_call.identity, hit.revision)
+                        if not driver.refreshes.submit(
+                            request.identity, lambda: self._refresh_in_thread(driver, request)
+                        ):
+                            self._info.refreshes_dropped += 1
                     return hit.value
                 return driver.run(self._store_result(cached_call, self._function(*args, **kwargs)))
             finally:
@@ -173,7 +234,14 @@ class _FunctionCache:
             cached_call = self._new_call(driver.core, args, kwargs)
             try:
                 hit = await driver.run(self._with_fail_open(cached_call.lookup()))
+                self._count(hit)
                 if hit is not None:
+                    if hit.needs_refresh:
+                        request = _RefreshRequest(args, kwargs, cached_call.identity, hit.revision)
+                        if not driver.refreshes.submit(
+                            request.identity, lambda: self._refresh_in_task(driver, request)
+                        ):
+                            self._info.refreshes_dropped += 1
                     return hit.value
                 return await driver.run(self._store_result(cached_call, await self._function(*args, **kwargs)))
             finally:
@@ -184,6 +252,70 @@ class _FunctionCache:
             await driver.run(self._new_call(driver.core, args, kwargs).invalidate())
 
         return call, invalidate
+
+    def _count(self, hit: CacheHit | None) -> None:
+        """Adds one cache lookup to the function's statistics. `hit` is None for a miss."""
+        if hit is None:
+            self._info.misses += 1
+        else:
+            self._info.hits += 1
+            self._info.stale_hits += not hit.fresh
+
+    def _refresh_in_thread(self, driver: SyncDriver, request: _RefreshRequest) -> None:
+        """Recomputes and stores an old result, unless another caller does so. It logs errors and never raises."""
+        try:
+            cached_call = self._repeat_call(driver.core, request)
+            try:
+                if driver.run(cached_call.claim_refresh(request.revision)):
+                    self._info.refreshes += 1
+                    result = self._function(*request.args, **request.kwargs)
+                    driver.run(self._store_refreshed(driver.core, request, cached_call, result))
+            finally:
+                driver.run(cached_call.release())
+        except BaseException as error:  # noqa: BLE001 - the thread must also survive `SystemExit` and `gevent.Timeout`
+            self._on_refresh_failed(error)
+
+    async def _refresh_in_task(self, driver: AsyncDriver, request: _RefreshRequest) -> None:
+        """Recomputes and stores an old result, unless another caller does so. It logs errors. If it is cancelled, the
+        next caller may compute at once.
+        """
+        try:
+            cached_call = self._repeat_call(driver.core, request)
+            try:
+                if await driver.run(cached_call.claim_refresh(request.revision)):
+                    self._info.refreshes += 1
+                    result = await self._function(*request.args, **request.kwargs)
+                    await driver.run(self._store_refreshed(driver.core, request, cached_call, result))
+            finally:
+                await driver.run(cached_call.release())
+        except Exception as error:  # noqa: BLE001 - no caller is left to receive it
+            self._on_refresh_failed(error)
+
+    def _repeat_call(self, core: ClientCore, request: _RefreshRequest) -> CachedCall:
+        """Returns a new `CachedCall` for the arguments of a background refresh.
+
+        Raises: `RuntimeError` if they no longer have the key and tags that they had in the original call.
+        """
+        cached_call = self._new_call(core, request.args, request.kwargs)
+        if cached_call.identity != request.identity:
+            raise RuntimeError("the key or tags have changed since the call; perhaps an argument was modified")
+        return cached_call
+
+    def _store_refreshed(
+        self, core: ClientCore, request: _RefreshRequest, cached_call: CachedCall, result: Any
+    ) -> Flow[None]:
+        """Stores the result of a background refresh.
+
+        Raises: `RuntimeError` if the arguments were modified meanwhile, so that the result may belong to another key.
+        """
+        self._repeat_call(core, request)
+        yield from cached_call.store(None if result is None else self._policy.codec.encode(result))
+
+    def _on_refresh_failed(self, error: BaseException) -> None:
+        """Counts a failed background refresh. It also logs it, unless the client is closed or the outage is known."""
+        self._info.refreshes_failed += 1
+        if not isinstance(error, CircuitOpen | ClientClosed):
+            _LOG.warning("the background refresh of %s failed: %r", self._name, error, exc_info=error)
 
     def _new_call(self, core: ClientCore, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CachedCall:
         """Returns the `CachedCall` for one call of the function, with the key and tags that follow from its

@@ -198,7 +198,7 @@ def test_the_function_runs_where_the_cache_fails(client: Client, caplog: pytest.
 def test_mistakes_are_refused_where_the_function_is_defined(client: Client) -> None:
     """A wrong argument of the decorator is refused at once, with the name of the parameter."""
     wrong: dict[str, Any] = {"ttl": 0, "negative_ttl": -1, "stale_ttl": -1, "jitter": 1, "tags": "one", "key": None}
-    for name, value in wrong.items():
+    for name, value in {**wrong, "refresh": "later"}.items():
         with pytest.raises((InvalidRequest, TypeError), match=name):
             cached(client, **{"ttl": 1, "key": "k", name: value})(lambda: 1)
     with pytest.raises(TypeError, match="AsyncClient"):

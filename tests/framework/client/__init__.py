@@ -1,5 +1,6 @@
 """Support for the tests of the Python client.
 
+- `refresh_main`: a program that forks and exits during background refreshes of `@cached`.
 - `scripted_driver`: runs the client's flows against scripted responses, without a network.
 - `transport_calls`: builds single calls for a transport, and classifies their failures.
 - `shared_cluster`: the size and the timeout of the real cluster that the client's tests share.
