@@ -1,6 +1,7 @@
 """Programs that each measure one feature.
 
 - `access_control`: what signed-in clients cost, and how fast many of them sign in.
+- `background_refresh`: how many waits `@cached(refresh="background")` saves, and how many runs it adds.
 - `capacity`: the costs from which a cluster is sized.
 - `cores`: the gain from several node processes on each host.
 - `eviction`: the throughput of a full cache.

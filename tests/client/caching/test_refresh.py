@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks.features.background_refresh import replay
 from raftcache import AsyncClient, CacheInfo, Client, cached
 from raftcache.client import refresh_workers
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
@@ -274,3 +275,13 @@ def test_refreshes_stay_with_the_parent_and_finish_at_exit(cluster: Cluster, cli
     assert (0, "parent running\nchild forked\nparent queued\n") == (done.returncode, done.stdout), done.stderr
     load = cached(client, ttl=HOUR, key="{key}")(lambda key: "missing")
     assert ["new parent", "new parent", "new child"] == [load(key) for key in ("running", "queued", "forked")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("refresh", "stale_ttl", "expected"),
+    [("caller", 0, (3, 3)), ("caller", 4, (3, 3)), ("background", 4, (1, 3)), ("background", 0, (1, 4))],
+)
+def test_the_benchmark_counts_waits_and_runs(client: Client, refresh: Any, stale_ttl: int, expected: Any) -> None:
+    """Twelve calls of a key with a TTL of four calls give the counts that follow from the rules."""
+    assert expected == replay(client, [(now, "k") for now in range(12)], ttl=4, stale_ttl=stale_ttl, refresh=refresh)
