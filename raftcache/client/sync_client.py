@@ -59,9 +59,8 @@ class Client(SyncMethods, ConfiguredClient):
         cache = self._driver.core.cache
         # This is a shortcut: the general path below also uses the cache, once it has checked the arguments.
         if cache is not None and max_age is None and consistency is None:
-            if type(key) is str:
-                key = key.encode()
-            if type(key) is bytes and (entry := cache.lookup(key)) is not False:
+            entry = cache.lookup(key)
+            if entry is not False:
                 return entry
         return self._current_driver().run_operation(ops.get(key, max_age=max_age), timeout, consistency)
 

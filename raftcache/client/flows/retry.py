@@ -69,7 +69,7 @@ node's error instead of `DeadlineExceeded`.
 class ReadCache(Protocol):
     """Copies of keys in the client's memory, which are never older than an acknowledged write."""
 
-    lookup: Callable[[bytes], Entry | Literal[False] | None]
+    lookup: Callable[[str | bytes], Entry | Literal[False] | None]
     """Returns the entry of a key, None if the key is absent, or False if the cache does not know."""
 
     def on_miss(self, key: bytes) -> None:

@@ -26,7 +26,7 @@ class LocalCache:
     def __init__(self, core: ClientCore, bytes_max: int) -> None:
         self._core = core
         self._store = CopyStore(bytes_max, boot_seconds)
-        self.lookup: Callable[[bytes], Entry | Literal[False] | None] = self._store.lookup
+        self.lookup: Callable[[str | bytes], Entry | Literal[False] | None] = self._store.lookup
         self._lock = threading.Lock()
         self._connections: dict[str, CacheConnection] = {}
         self._process_id = os.getpid()

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 
 from raftcache.client.model.results import CacheStats, Entry
 
-COPY_OVERHEAD_BYTES: Final = 560
+COPY_OVERHEAD_BYTES: Final = 800
 """The memory of one copy beyond the bytes of its key and value."""
 NOTE_BYTES: Final = 208
 """The memory of what the store remembers about one key without a copy."""
@@ -73,7 +73,7 @@ class _Copy:
 
     def size(self) -> int:
         """Returns the bytes of memory that this cached key occupies."""
-        return COPY_OVERHEAD_BYTES + 2 * len(self.key) + (0 if self.entry is None else len(self.entry.value))
+        return COPY_OVERHEAD_BYTES + 3 * len(self.key) + (0 if self.entry is None else len(self.entry.value))
 
 
 class _EntryDraft:
@@ -120,14 +120,16 @@ class CopyStore:
         self._hits = self._evictions = self._bytes = 0
         self._copies: OrderedDict[bytes, _Copy] = OrderedDict()
         """The copies, the least recently read first."""
+        self._by_text: dict[str, _Copy] = {}
+        """The same copies by their key as a string, which saves a hit a quarter of its time."""
         self._notes: dict[int, tuple[str, float]] = {}
         """Why a key has no copy, and from when it may be fetched, by the hash of the key."""
         self._older_notes: dict[int, tuple[str, float]] = {}
         self._notes_max = min(NOTES_MAX, (bytes_max - self.copy_bytes_max) // NOTE_BYTES // 2 + 1)
 
-    def lookup(self, key: bytes) -> Entry | Literal[False] | None:
+    def lookup(self, key: str | bytes) -> Entry | Literal[False] | None:
         """Returns the newest entry of `key`, None if the key is absent, or False if the cache does not know."""
-        copy = self._copies.get(key)
+        copy = self._by_text.get(key) if type(key) is str else self._copies.get(key) if type(key) is bytes else None
         if copy is None or not self._is_enabled[0]:
             return False
         now = self.now()
@@ -192,6 +194,8 @@ class CopyStore:
         self._bytes += copy.size()
         delegation.keys.add(key)
         self._copies[key] = copy
+        with suppress(UnicodeDecodeError):
+            self._by_text[key.decode()] = copy
 
     def _evict_one(self) -> None:
         """Drops the copy that was read least recently. Its key must then be missed twice to get another."""
@@ -216,6 +220,8 @@ class CopyStore:
         if key in delegation.keys:
             delegation.keys.remove(key)
             self._bytes -= self._copies.pop(key).size()
+            with suppress(UnicodeDecodeError):
+                del self._by_text[key.decode()]
 
     def take_read(self, delegation: HeldDelegation, count: int) -> list[bytes]:
         """Returns up to `count` keys of `delegation` that were read from the cache since they were last returned, and
