@@ -1,0 +1,279 @@
+"""The leader's side of the client cache, in virtual time: recalls, delegations, new leaders and limits."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.errors import DeadlineExpired, RecallPending
+from raftcache.node.admin.peer_client import PeerClient
+from raftcache.shard.client_cache.cached_slots import decode_slots
+from raftcache.shard.client_cache.copy_table import HOLDERS_MAX
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Append, OpenSession, SessionStamp, WriteResult
+from raftcache.v1.cache_pb2 import CacheRequest
+from tests.framework.nodes.caching_client import MISS, SteppedCachingClient
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
+
+DELEGATION_TICKS = 20
+
+
+@pytest.fixture
+def nodes() -> InProcessCluster:
+    return InProcessCluster(3)
+
+
+@pytest.fixture
+def leader(nodes: InProcessCluster) -> InProcessNode:
+    nodes.put(nodes.lead(), b"k", b"old")
+    return nodes.lead()
+
+
+@pytest.fixture
+def follower(nodes: InProcessCluster, leader: InProcessNode) -> InProcessNode:
+    return next(node for node in nodes if node is not leader)
+
+
+@pytest.fixture
+def client(leader: InProcessNode) -> SteppedCachingClient:
+    """A client that has just got a copy of `k`."""
+    return SteppedCachingClient(leader).hold(b"k")
+
+
+def ticks_until(nodes: InProcessCluster, write: PendingRequest, *live: SteppedCachingClient) -> int:
+    """Returns after how many ticks `write` has succeeded, while the `live` clients keep responding."""
+    for ticks in range(100):
+        for each in live:
+            each.step()
+        if write.replies:
+            assert isinstance(write.result, WriteResult), write.result
+            return ticks
+        nodes.tick()
+    raise AssertionError("the write got no reply")
+
+
+def cached_slots(node: InProcessNode) -> set[int]:
+    return decode_slots(node.replica().machine.ownership.cached_slots)
+
+
+def configure(node: InProcessNode, **settings: object) -> None:
+    peers = PeerClient(node.server)
+    administer(node.nodes, peers.update_metadata(lambda old: replace(old, settings=replace(old.settings, **settings))))
+
+
+def test_a_write_stays_out_of_the_log_until_every_copy_is_dropped(nodes, leader, client) -> None:
+    other, last_index = SteppedCachingClient(leader).hold(b"k"), leader.replica().raft.last_index
+    write = nodes.put(leader, b"k", b"new")
+    client.step()
+    assert (MISS, b"old", last_index) == (client.read(b"k"), other.read(b"k"), leader.replica().raft.last_index)
+    assert 0 == ticks_until(nodes, write, other)
+
+
+def test_a_stopped_client_delays_one_write_by_one_delegation_and_no_other_key(nodes, leader, client) -> None:
+    client.hold(b"second")
+    write = nodes.put(leader, b"k")
+    assert 0 == ticks_until(nodes, nodes.put(leader, b"{k}same slot"))
+    nodes.tick(DELEGATION_TICKS * 8 // 10)
+    assert (MISS, []) == (client.read(b"k"), write.replies)
+    assert 0 < ticks_until(nodes, write) <= DELEGATION_TICKS * 2 // 10
+    assert 0 == ticks_until(nodes, nodes.put(leader, b"second"))
+    client.live(10)
+    assert (MISS, 1) == (client.read(b"second"), leader.engine.client_caches.totals.revocations)
+
+
+def test_a_client_that_never_acknowledges_gets_no_more_time(nodes, leader, client) -> None:
+    client.acknowledges = False
+    assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(leader, b"k"), client)
+
+
+def test_a_lost_stream_frees_its_copies_only_when_the_client_says_so(nodes, leader, client) -> None:
+    client.handler.cancel()
+    write = nodes.put(leader, b"k")
+    nodes.tick(5)
+    assert [] == write.replies
+    client.connect()
+    assert (0, MISS) == (ticks_until(nodes, write, client), client.read(b"k"))
+
+
+def test_a_copy_includes_the_writes_that_were_in_the_log_before_its_fetch(nodes, leader, client) -> None:
+    nodes.isolate(leader)
+    nodes.put(leader, b"{k}2", b"in flight")
+    client.ask(b"{k}2")
+    client.live(1)
+    assert MISS == client.read(b"{k}2")
+    nodes.heal()
+    client.live(5)
+    assert b"in flight" == client.read(b"{k}2")
+
+
+def test_a_write_does_not_wait_for_a_copy_that_has_not_left(nodes, leader, client) -> None:
+    client.ask(b"{k}2")
+    assert 0 == ticks_until(nodes, nodes.put(leader, b"{k}2"))
+    client.step()
+    assert (MISS, "written") == (client.read(b"{k}2"), client.responses[-1].refused.reason)
+
+
+def test_a_write_that_times_out_while_it_waits_has_no_effect(nodes, leader, client) -> None:
+    write = nodes.put(leader, b"k", timeout_ns=300 * MS)
+    nodes.tick(DELEGATION_TICKS + 5)
+    assert (DeadlineExpired, b"old") == (type(write.result), nodes.get(leader, b"k").result.entry.value)
+
+
+def test_a_write_in_a_session_is_refused_and_its_slot_gets_no_copies_until_the_retry(nodes, leader, client) -> None:
+    session = nodes.ask(leader, OpenSession(), shard=SHARD).result.session
+    write = nodes.put(leader, b"k", stamp=SessionStamp(session, 1, 1))
+    assert [] == write.replies
+    nodes.tick()
+    assert isinstance(write.result, RecallPending)
+    assert isinstance(nodes.put(leader, b"k", stamp=SessionStamp(session, 2, 2)).result, RecallPending)
+    assert "written" == client.refusal_of(b"{k}2")
+    assert 0 == ticks_until(nodes, nodes.put(leader, b"k", stamp=SessionStamp(session, 3, 3)))
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_forwarded_write_does_not_hold_up_those_that_were_forwarded_with_it(nodes, follower, client, ordered) -> None:
+    waiting, other = nodes.put(follower, b"x"), nodes.put(follower, b"y")
+    requests = [
+        replace(waiting.request, operation=Append(b"k", b"+"), slot=slot_of(b"k"), ordered=ordered),
+        replace(other.request),
+    ]
+    for request in requests:
+        request.replied = request.started = False
+    replies = []
+    follower.engine.submit(requests, type("Sink", (), {"deliver": staticmethod(replies.extend)}))
+    nodes.tick(2)
+    assert [other.request.token] == [reply.token for reply in replies]
+    nodes.tick(DELEGATION_TICKS)
+    assert (2, b"old+") == (len(replies), nodes.get(follower, b"k").result.entry.value)
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_ordered_writes_of_one_slot_keep_their_order(nodes, client, through, request) -> None:
+    node = request.getfixturevalue(through)
+    writes = [nodes.put(node, key, ordered=True) for key in (b"k", b"{k}2", b"{k}3")]
+    assert 0 == ticks_until(nodes, nodes.put(node, b"elsewhere", ordered=True))
+    ticks_until(nodes, writes[-1], client)
+    revisions = [write.result.revision for write in writes]
+    assert sorted(revisions) == revisions
+
+
+def test_a_leader_that_is_cut_off_grants_no_time_and_its_successor_waits_for_cached_slots(
+    nodes, leader, client
+) -> None:
+    nodes.isolate(leader)
+    client.responses.clear()
+    while nodes.lead() is leader:
+        client.live(1)
+    assert not any(each.HasField("grant") for each in client.responses)
+    successor = nodes.lead()
+    assert b"old" == nodes.get(successor, b"k").result.entry.value
+    assert 0 == ticks_until(nodes, nodes.put(successor, b"elsewhere"))
+    assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(successor, b"{k}same slot"))
+
+
+def test_a_leader_in_its_grace_period_passes_the_slots_and_the_longer_duration_on(nodes, leader, client) -> None:
+    configure(leader, client_cache_delegation_ms=500)
+    nodes.tick(2)
+    leader.crash()
+    second = nodes.lead()
+    SteppedCachingClient(second).hold(b"elsewhere")
+    third = nodes.make_leader(next(node for node in nodes if node not in (leader, second)))
+    assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(third, b"k"))
+
+
+def test_the_cached_slots_survive_a_checkpoint_and_a_restart(nodes, client) -> None:
+    for node in nodes:
+        node.stop()
+    for node in nodes:
+        node.start()
+    assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(nodes.lead(), b"k"))
+
+
+def test_after_a_transfer_only_the_slots_of_silent_clients_wait(nodes, leader, follower, client) -> None:
+    SteppedCachingClient(leader).hold(b"silent")
+    waiting = nodes.put(leader, b"silent")
+    leader.engine.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
+    client.live(2)
+    assert (True, MISS, {slot_of(b"silent")}) == (follower.leads(), client.read(b"k"), cached_slots(follower))
+    assert 0 == ticks_until(nodes, nodes.put(follower, b"k"))
+    assert DELEGATION_TICKS <= ticks_until(nodes, waiting)
+
+
+def test_a_transfer_takes_no_longer_if_all_clients_respond(leader, follower, client) -> None:
+    leader.engine.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
+    client.step()
+    assert (True, {}) == (follower.leads(), follower.engine.client_caches.leaders)
+
+
+def test_nothing_is_left_when_the_last_client_has_gone(nodes, leader, client) -> None:
+    """The shard's writes then pass no gate, and the copies have taken no revision."""
+    client.protocol.end_all("cold")
+    client.step()
+    client.handler.half_close()
+    nodes.tick(2)
+    hub, replica = leader.engine.client_caches, leader.replica()
+    assert ({}, {}, set(), None) == (hub.clients, hub.leaders, cached_slots(leader), replica.writes._key_gate)
+    assert (0, 0, 0, 1) == (hub.totals.copies, hub.totals.fetches, hub.totals.unsent_bytes, replica.machine.revision)
+
+
+def test_the_cooldown_doubles_for_a_key_that_is_written_often_and_is_reset_by_a_pause(nodes, leader, client) -> None:
+    cooldowns_ms = []
+    for pause_ticks in (0, 0, 25, 0):
+        ticks_until(nodes, nodes.put(leader, b"k"), client)
+        assert "written" == client.refusal_of(b"k")
+        cooldowns_ms.append(max(each.refused.retry_ms for each in client.responses))
+        client.live(cooldowns_ms[-1] // 100 + pause_ticks)
+        client.hold(b"k")
+    assert [1000, 2000, 4000, 1000] == cooldowns_ms
+
+
+@pytest.mark.parametrize(("delays_ticks", "reason"), [((1, 0, 1), ""), ((0, 1, 1), "slow")])
+def test_a_client_that_is_slow_twice_in_a_row_gets_no_copies(nodes, leader, client, delays_ticks, reason) -> None:
+    """A new stream does not help it."""
+    client.hold(b"0", b"1", b"2")
+    for number, ticks in enumerate(delays_ticks):
+        nodes.put(leader, b"%d" % number)
+        nodes.tick(ticks)
+        client.step()
+    client.connect()
+    assert reason == client.refusal_of(b"k")
+
+
+def test_of_a_thousand_clients_on_one_key_256_get_a_copy_and_a_write_recalls_them_all(nodes, leader) -> None:
+    clients = [SteppedCachingClient(leader) for _ in range(1000)]
+    for each in clients:
+        each.ask(b"k")
+    nodes.tick(2)
+    for each in clients:
+        each.receive()
+    assert [b"old"] * HOLDERS_MAX + [MISS] * (1000 - HOLDERS_MAX) == [each.read(b"k") for each in clients]
+    assert 0 == ticks_until(nodes, nodes.put(leader, b"k"), *clients[:HOLDERS_MAX])
+    assert {MISS} == {each.read(b"k") for each in clients}
+
+
+def test_the_limits_on_copies_and_clients_hold(leader) -> None:
+    configure(leader, client_cache_copies_max=4, client_cache_clients_max=5)
+    clients = [SteppedCachingClient(leader) for _ in range(6)]
+    assert "clients-max" in clients.pop().finished[0].message
+    assert "limit" == clients[0].hold(b"k").refusal_of(b"more than a quarter")
+    assert ["", "", "", "limit"] == [each.refusal_of(b"k") for each in clients[1:]]
+
+
+def test_an_operator_can_turn_the_cache_off_and_change_the_duration(nodes, leader, client) -> None:
+    configure(leader, client_cache=False, client_cache_delegation_ms=1000)
+    client.live(8)
+    assert (MISS, "disabled") == (client.read(b"k"), client.responses[-1].ended.reason)
+    configure(leader, client_cache=True)
+    SteppedCachingClient(leader).hold(b"k")
+    assert 10 == ticks_until(nodes, nodes.put(leader, b"k"))
+
+
+def test_a_follower_gives_no_copies(follower) -> None:
+    assert "unavailable" == SteppedCachingClient(follower).refusal_of(b"k")
+
+
+@pytest.mark.parametrize("fields", [{"delegation": 0}, {"fetch": [b"k"] * 513}, {"dropped": [bytes(449)]}])
+def test_an_invalid_request_ends_the_stream_and_frees_no_copy(nodes, leader, client, fields) -> None:
+    client.request(CacheRequest(**{"delegation": 1} | fields))
+    assert [3] == [status.code for status in client.finished]
+    assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(leader, b"k"))
