@@ -148,6 +148,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         driver = self._driver
         if driver is not None and driver.process_id == os.getpid() and driver.loop is asyncio.get_running_loop():
             await driver.close()
+        elif driver is not None and driver.core.cache is not None:
+            await asyncio.to_thread(driver.core.cache.close)
 
     async def __aenter__(self) -> Self:
         """Returns the client itself, which is closed at the end of the `async with` block."""
@@ -179,5 +181,7 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         if driver is not None:
             if driver.process_id == os.getpid() and driver.loop.is_running():
                 raise RuntimeError("this AsyncClient is in use on another event loop: make one for each loop")
+            if driver.core.cache is not None:
+                driver.core.cache.close()
             _ABANDONED_DRIVERS.append(driver)
         return AsyncDriver(self._options, loop, "" if driver is None else driver.core.routes.cluster)

@@ -1,5 +1,6 @@
 """Both Python clients with a `Cache`, against a real cluster."""
 
+import asyncio
 import signal
 import subprocess
 import sys
@@ -72,6 +73,20 @@ async def test_the_async_client_gives_copies_back_while_its_loop_is_blocked(
         writer.put(key, b"new")
         wait_until(lambda: not reader.cache_stats().copies, "the copy to be dropped")
         assert b"new" == (await reader.get(key)).value
+
+
+def test_an_async_client_gives_the_copies_of_an_earlier_event_loop_back(cluster: Cluster) -> None:
+    """Otherwise a program with a loop for each request would pile up threads, and clients at the nodes."""
+    client, caches = AsyncClient(cluster.endpoints, cache=Cache()), []
+
+    async def use() -> None:
+        caches.append(client._current_driver().core.cache)
+
+    asyncio.run(use())
+    asyncio.run(use())
+    assert [True, False] == [cache._is_closed for cache in caches]
+    asyncio.run(client.close())
+    assert caches[1]._is_closed
 
 
 def test_a_cached_function_is_served_from_memory_until_it_is_invalidated(
