@@ -147,9 +147,11 @@ redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_mod
 # make sim DAMAGE=minority            damages disks in every seed; also scattered and beyond (docs/proof/simulator.md)
 # make sim PLANNER=1                  runs the balancer and operators' jobs in every seed
 # make sim SPLITS=1                   splits shards in every seed
+# make sim CACHES=1                   runs caching clients in every seed
 # make sim COVERAGE=1                 shows which branches of raft/ and storage/ the seeds reach, at a third of the speed
 SIM = -m tests.simulation $(if $(SEED),$(SEED),--minutes $(or $(MINUTES),1)) $(if $(FIRST),--first $(FIRST)) $(if $(PLANNER),--planner) \
-	$(if $(SPLITS),--splits) $(if $(DAMAGE),--damage $(DAMAGE)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(CALM),--calm $(CALM)) $(if $(LANES),--lanes --script)
+	$(if $(SPLITS),--splits) $(if $(CACHES),--caches) $(if $(DAMAGE),--damage $(DAMAGE)) \
+	$(if $(FAULTS),--faults $(FAULTS)) $(if $(CALM),--calm $(CALM)) $(if $(LANES),--lanes --script)
 
 sim: native-tree ## Simulate whole clusters under faults. Every seed can be replayed.
 ifdef COVERAGE

@@ -49,9 +49,15 @@ class Totals:
             f"{self.retries:,} retries",
             f"a healed majority committed in all shards after {self.live_ms_max} ms at most, all replicas were equal after "
             f"{self.converged_ms_max} ms at most",
+            cache_counts(self.tally),
         ]
         rows += [f"  {count:10,}  {what}" for what, count in sorted(self.tally.items())]
         return "\n".join(rows)
+
+
+def cache_counts(tally: dict[str, int]) -> str:
+    """Returns, as text, how many reads clients have answered from their caches, and how many recalls they were sent."""
+    return f"{tally.get('cache hits', 0):,} cache hits, {tally.get('cache recalls', 0):,} recalls"
 
 
 def main() -> int:
@@ -65,6 +71,7 @@ def main() -> int:
     worlds.add_argument("--planner", action="store_true", help="every seed runs the planner, and operators' jobs")
     worlds.add_argument("--damage", choices=BUDGETS, help="every seed damages disks, within this budget")
     parser.add_argument("--splits", action="store_true", help="every seed splits shards")
+    parser.add_argument("--caches", action="store_true", help="every seed has caching clients")
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--first", type=int, default=int(time.time()), help="the first seed of a long run")
     parser.add_argument(
@@ -80,14 +87,12 @@ def main() -> int:
         return replay(arguments)
     if arguments.hashes:
         for seed in range(arguments.first, arguments.first + arguments.hashes):
-            plan = draw_plan(seed, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits)
+            plan = plan_of(seed, arguments)
             print(line_of(plan, run(seed, plan)), flush=True)
         return 0
     totals, until, started = Totals(), time.monotonic() + arguments.minutes * 60, time.process_time()
     while time.monotonic() < until:
-        plan = draw_plan(
-            arguments.first + totals.seeds, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits
-        )
+        plan = plan_of(arguments.first + totals.seeds, arguments)
         verdict = run(plan.seed, plan)
         totals.add(verdict)
         if verdict.problems:
@@ -98,11 +103,18 @@ def main() -> int:
     return 0
 
 
+def plan_of(seed: int, arguments: argparse.Namespace) -> Plan:
+    """Returns the plan of a seed, with what the command line asks of every seed."""
+    return draw_plan(
+        seed, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits, caches=arguments.caches
+    )
+
+
 def replay(arguments: argparse.Namespace) -> int:
     """Runs one seed, or the part of its plan that the arguments select, and prints the result. Returns the exit
     status.
     """
-    plan = draw_plan(arguments.seed, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits)
+    plan = plan_of(arguments.seed, arguments)
     for change in filter(None, arguments.calm.split(",")):
         name, _, value = change.partition("=")
         kind = type(getattr(plan, name))
@@ -125,9 +137,10 @@ def replay(arguments: argparse.Namespace) -> int:
 
 def line_of(plan: Plan, verdict: Verdict) -> str:
     """Returns the one-line summary of a seed's run."""
+    caches = f"{cache_counts(verdict.tally)}, " if plan.caching_clients else ""
     return (
         f"seed {verdict.seed}: {verdict.events} events, {verdict.commands} commands, {len(plan.faults)} faults, "
-        f"trace {verdict.trace_hash}, {'FAILED' if verdict.problems else 'no violation'}"
+        f"{caches}trace {verdict.trace_hash}, {'FAILED' if verdict.problems else 'no violation'}"
     )
 
 
@@ -140,6 +153,7 @@ def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
         f" DAMAGE={plan.budget}" if plan.budget else " PLANNER=1" if plan.planner else ""
     )
     command += " SPLITS=1" if plan.split_every_ms else ""
+    command += " CACHES=1" if plan.caching_clients else ""
     print(f"seed {plan.seed} FAILED; replay it with: {command}\n  {problem}")
     print(f"its script has {len(plan.faults)} faults; looking for the shortest that fails ...", flush=True)
     small, kept = shrink(plan, problem, budget_s=budget_s)

@@ -14,6 +14,7 @@ from tests.simulation.checkers.history import violations
 from tests.simulation.checkers.liveness import heal_a_majority
 from tests.simulation.faults.inject import inject
 from tests.simulation.faults.plan import Plan
+from tests.simulation.workloads.client_cache.readers import READER
 from tests.simulation.workloads.clients import Client, StaleReader
 from tests.simulation.workloads.counters import Counter
 from tests.simulation.workloads.features import features_of
@@ -43,7 +44,7 @@ class Verdict:
     """The number of events, without idle ticks and turns."""
     simulated_ms: int = 0
     acknowledged: int = 0
-    """The number of gets and puts that succeeded."""
+    """The number of gets and puts that succeeded, without cache hits."""
     increments: int = 0
     """The number of increments that were acknowledged."""
     unknown: int = 0
@@ -89,7 +90,7 @@ def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
     verdict.problems = world.problems
     verdict.events = world.events
     verdict.simulated_ms = world.now_ns // MS
-    verdict.acknowledged = len(actors.history.acknowledged())
+    verdict.acknowledged = sum(event.client != READER for event in actors.history.acknowledged())
     verdict.unknown = sum(event.status == "unknown" for event in actors.history.events)
     verdict.increments = sum(counter.acknowledged for counter in actors.counters)
     verdict.retries = sum(counter.retries for counter in actors.counters)

@@ -8,6 +8,7 @@
 - `quiescence`: a quiesced replica notices that it has lost its leader or its majority.
 - `read_index`: a follower's read index is recent, and a quorum has confirmed it.
 - `splits`: each slot has one owner, and a child continues exactly where its parent has closed.
+- `client_cache`: a read from a client's cache is never stale, and a write waits for at most one delegation.
 - `history`: what clients saw is linearizable.
 - `liveness`: every shard commits again once a majority has healed.
 - `convergence`: all replicas become equal once all faults have ended.

@@ -235,6 +235,8 @@ class InvariantChecker:
                 self._changed(node, replica, self._seen.get(replica_id))
         if self._world.plan.split_every_ms:
             self._world.splits.look(node)
+        if self._world.plan.caching_clients:
+            self._world.caches.look(node)
         self._looks += 1
         if self._looks % COMPARE_EVENTS == 0:
             self.compare()

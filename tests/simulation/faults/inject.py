@@ -75,6 +75,11 @@ def _on_split_step(armed: list[Fault], step: str, node: SimulatedNode) -> None:
 def _do(world: World, fault: Fault) -> None:
     if world.healed:
         return
+    if fault.kind == "caching client":
+        world.note(0, f"* caching client {fault.number}: {fault.how}")
+        world.checker.count(f"fault: caching client: {fault.how}")
+        world.inject_cache_fault(fault)
+        return
     if fault.kind.endswith(" leader"):
         leader = _leader(world, fault.number)
         if leader is None:
@@ -193,11 +198,7 @@ def _leader(world: World, number: int) -> NodeId | None:
     """
     shards = world.splits.needed()
     shard = shards[number % len(shards)] if number % 8 else 0
-    leading = [
-        (replica.raft.term, node.node)
-        for node in world.nodes.values()
-        if node.engine is not None and (replica := node.engine.local(ShardId(shard))) is not None and replica.is_leader
-    ]
+    leading = [(replica.raft.term, node.node) for node, replica in world.leaders_of(ShardId(shard))]
     return max(leading)[1] if leading else None
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
@@ -50,6 +51,15 @@ FIRST_SPLIT_SEED = 1_798_440_000
 FIRST_ALL_SHARDS_SEED = 1_798_489_000
 """The lowest seed whose splits may be automatic, or meet backups, flushes and range deletes. Tests name lower seeds, whose
 plans must not change.
+"""
+FIRST_CACHE_SEED = 1_798_514_000
+"""The lowest seed that may draw caching clients. Tests name lower seeds, whose plans must not change."""
+CACHE_SHARE = 0.3
+CACHE_DRIFT_PERCENT = 11
+"""How wrong the rate of each clock may be for the client cache."""
+CACHE_FAULTS = ("pause", "cut", "cut responses", "lag", "never acknowledge", "reset", "reconnect", "kill", "close")
+"""The faults of a caching client. With "lag", responses take two thirds of a delegation. "reset" ends its streams and
+the nodes notice first; with "reconnect" the client does. After "kill" and "close" a new process takes its place.
 """
 SPLIT_SHARE = 0.4
 SPLIT_STEPS = (
@@ -213,6 +223,10 @@ class Plan:
     split_retention_ms: int = ClusterSettings().split_retention_ms
     copy_bytes_per_second: int = 0
     """The setting `jobs.bytes-per-second`, which paces the copy of a split."""
+    caching_clients: int = 0
+    """The number of clients that answer reads from their own memory; see `workloads.client_cache`."""
+    delegation_ms: int = ClusterSettings().client_cache_delegation_ms
+    copies_max: int = ClusterSettings().client_cache_copies_max
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
@@ -223,6 +237,8 @@ class Plan:
             jobs_moves_max=self.moves_max,
             split_retention_ms=self.split_retention_ms,
             jobs_bytes_per_second=self.copy_bytes_per_second,
+            client_cache_delegation_ms=self.delegation_ms,
+            client_cache_copies_max=self.copies_max,
         )
         if self.planner:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0, split=self.auto_split)
@@ -269,15 +285,28 @@ class _Script:
 
 
 def draw_plan(
-    seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False, splits: bool = False
+    seed: int,
+    *,
+    safety_ms: int = SAFETY_MS,
+    budget: str | None = None,
+    planner: bool = False,
+    splits: bool = False,
+    caches: bool = False,
 ) -> Plan:
     """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
     fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints. Two fifths of all
-    these also split shards, and with `splits` all do.
+    these also split shards, and with `splits` all do. Three tenths have caching clients, and with `caches` all have; a
+    third of those get the plan that is made for them.
     """
-    plan = _draw_without_splits(seed, safety_ms, budget, planner=planner)
+    draw = random.Random(f"caches {seed}")
+    caches |= draw.random() < CACHE_SHARE and seed >= FIRST_CACHE_SEED
+    if caches and budget is None and not planner and draw.random() < 1 / 3:
+        plan = _for_caches(seed, safety_ms)
+    else:
+        plan = _draw_without_splits(seed, safety_ms, budget, planner=planner)
     drawn = seed >= FIRST_SPLIT_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
-    return with_splits(plan) if splits or drawn else plan
+    plan = with_splits(plan) if splits or drawn else plan
+    return with_caches(plan) if caches else plan
 
 
 def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, planner: bool) -> Plan:
@@ -514,6 +543,89 @@ def with_splits(plan: Plan) -> Plan:
         operate_every_ms=plan.operate_every_ms and max(plan.operate_every_ms, draw.choice([600, 3_000])),
         clients=min(plan.clients, 3),
         pause_ms_max=max(plan.pause_ms_max, 40),
+    )
+
+
+def caching(seed: int) -> Plan:
+    """Returns a plan with many cache hits and recalls for its CPU time, and without other feature workloads."""
+    return with_caches(replace(_for_caches(seed, SAFETY_MS), features=()))
+
+
+def _for_caches(seed: int, safety_ms: int) -> Plan:
+    """Returns a plan with a fast cluster and few writes, in which a leader is replaced sooner than a delegation ends."""
+    draw = random.Random(f"mostly caches {seed}")
+    script = _Script(draw, safety_ms)
+
+    def fault(kind: str, at_ms: int) -> Fault:
+        if kind == "transfer leader":
+            return Fault(at_ms, kind, number=draw.getrandbits(8))
+        how = draw.choice(ENDS) if kind.startswith("crash") else "cut" if kind == "pause leader" else ""
+        for_ms = 10 if kind.startswith("crash") else draw.choice([800, 3_000])
+        return Fault(at_ms, kind, for_ms=for_ms, how=how, number=draw.getrandbits(8))
+
+    means_ms = {
+        "isolate leader": 3_000,
+        "pause leader": 4_000,
+        "crash leader": 3_000,
+        "crash all": 4_000,
+        "transfer leader": 1_000,
+    }
+    for kind in draw.sample(sorted(means_ms), draw.choice([0, 1, 1, 2])):
+        script.every(means_ms[kind], partial(fault, kind))
+    # After an outage, the shard time jumps by what the wall clocks say.
+    outages_ms = [each.at_ms for each in script.faults if each.kind == "crash all"]
+    script.faults += [Fault(at_ms, "clock", node, number=5_000) for at_ms in outages_ms for node in (1, 2, 3)]
+    return replace(
+        _draw_plan(seed, safety_ms),
+        faults=tuple(script.faults),
+        settings=EngineSettings(
+            election_timeout_ticks=5,
+            heartbeat_ticks=1,
+            quiesce_after_ticks=draw.choice([0, 3]),
+            sync_inline_below_ns=-1,
+        ),
+        nodes=3,
+        spares=0,
+        shards=draw.choice([1, 1, 2]),
+        loss=0.0,
+        delay_ms_max=draw.choice([1, 10]),
+        sync_ms_max=draw.choice([2, 40]),
+        turn_us_max=draw.choice([0, 1_000]),
+        one_at_a_time=False,
+        operate_every_ms=0,
+        clones=False,
+        flips_node=0,
+        degraded="",
+        clients=1,
+        client_timeout_ms=3_000,
+        counters=0,
+        pipelines=0,
+        pause_ms_max=1_000,
+        value_bytes_max=1,
+    )
+
+
+def with_caches(plan: Plan) -> Plan:
+    """Returns the plan with caching clients and their faults, and mostly with clocks that are as wrong as they may be."""
+    draw = random.Random(f"caching {plan.seed}")
+    script, clients = _Script(draw, plan.safety_ms, list(plan.faults)), draw.choice([3, 5])
+    # Leaders give a slow client no copies for a minute, so every plan replaces clients.
+    kinds = [*draw.sample(CACHE_FAULTS, draw.choice([1, 2, 4])), "close"]
+
+    def fault(at_ms: int) -> Fault:
+        for_ms = draw.choice([30, 700, 2_500, 5_000])
+        return Fault(at_ms, "caching client", for_ms=for_ms, how=draw.choice(kinds), number=draw.randrange(clients))
+
+    script.every(draw.choice([200, 600]), fault)
+    if not plan.read_leases or draw.random() < 0.5:
+        # Reads by lease tolerate less drift.
+        plan = replace(plan, read_leases=False, clock_drift_percent=CACHE_DRIFT_PERCENT)
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        caching_clients=clients,
+        delegation_ms=draw.choice([500, 1_000, 2_000, 2_000, 3_000]),
+        copies_max=40 if draw.random() < 0.1 else plan.copies_max,
     )
 
 

@@ -18,5 +18,6 @@ Workloads for one feature, each with its own invariants:
 - `jobs`: the balancer, jobs, and a lost node.
 - `replica_count`: the same, while the replica count changes.
 - `splits`: shards that are split, and clients with old shard maps.
+- `client_cache`: caching clients, and writers of the keys that they cache.
 - `all_shards`: backups, flushes, counts and range deletes, which meet those splits.
 """

@@ -70,7 +70,7 @@ class Client:
         else:
             event = Event(self.number, "get", key, None, self.world.now_ns)
             operation = Get(key)
-        _ask(self.world, event, operation, node, self.done)
+        ask_and_record(self.world, event, operation, node, self.done)
 
     def done(self, ok: bool) -> None:
         if not ok:
@@ -84,12 +84,15 @@ def visit(world: World, node: SimulatedNode) -> None:
     """
     if node.server is not None:
         for key in KEYS:
-            _ask(world, Event(VISITOR, "get", key, None, world.now_ns), Get(key), node, lambda ok: None)
+            ask_and_record(world, Event(VISITOR, "get", key, None, world.now_ns), Get(key), node, lambda ok: None)
         key, value = KEYS[world.now_ns // MS % len(KEYS)], b"%d.%d" % (VISITOR, len(world.history.events))
-        _ask(world, Event(VISITOR, "put", key, value, world.now_ns), Put(key, value), node, lambda ok: None)
+        ask_and_record(world, Event(VISITOR, "put", key, value, world.now_ns), Put(key, value), node, lambda ok: None)
 
 
-def _ask(world: World, event: Event, operation: Put | Get, node: SimulatedNode, done: Callable[[bool], None]) -> None:
+def ask_and_record(
+    world: World, event: Event, operation: Put | Get, node: SimulatedNode, done: Callable[[bool], None]
+) -> None:
+    """Sends `operation` to `node`, records it in the history as `event`, and tells `done` whether it has succeeded."""
     world.history.events.append(event)
     timeout_ns = world.plan.client_timeout_ms * MS
     request = Request(None, operation, slot_of(event.key), node.clock.monotonic_ns() + timeout_ns)

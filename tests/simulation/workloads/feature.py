@@ -10,7 +10,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import CEILINGS
-from raftcache.statemachine.operations import Operation, Result
+from raftcache.statemachine.operations import Get, Operation, Result
 from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
 from tests.simulation.world.event_kinds import EventKind
 
@@ -51,7 +51,13 @@ class Feature:
         self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=EventKind.CLIENT)
 
     def ask(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
-        """Sends `operation` once, through a random node, and calls `done` with the outcome."""
+        """Sends `operation` once, through a random node, and calls `done` with the outcome. In a world with caching
+        clients, one of their caches may answer a `Get` instead.
+        """
+        if isinstance(operation, Get) and (hit := self.world.read_cached(operation)) is not None:
+            self.world.checker.count(f"cache hits of {type(self).__name__}")
+            self.world.after(0, lambda: done(hit), kind=EventKind.CLIENT)
+            return
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
             self.world.after(100 * MS, lambda: done(None), kind=EventKind.CLIENT)

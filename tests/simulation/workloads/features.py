@@ -7,6 +7,8 @@ from tests.simulation.faults.plan import Plan, draw_plan, splitting
 from tests.simulation.workloads.all_shards.backups import BackupWorkload
 from tests.simulation.workloads.all_shards.flushes import FlushWorkload
 from tests.simulation.workloads.all_shards.ranges import RangeWorkload
+from tests.simulation.workloads.client_cache.readers import CacheReaders
+from tests.simulation.workloads.client_cache.writers import CacheWriters
 from tests.simulation.workloads.eviction import EvictionWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.feature import Feature
@@ -45,6 +47,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     """Returns the feature workloads of a plan. Each is drawn independently, so adding one does not change the
     others.
     """
+    if plan.caching_clients:
+        return [*features_of(replace(plan, caching_clients=0)), CacheReaders, CacheWriters]
     if plan.calls_all_shards:
         return [*features_of(replace(plan, calls_all_shards=False)), *_draw(ALL_SHARDS_FEATURES, plan.seed)]
     if plan.split_every_ms:

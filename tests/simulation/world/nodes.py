@@ -238,6 +238,8 @@ class SimulatedNode:
         if world.plan.split_every_ms:
             # In its last event, the process may have closed a shard and sent the commands that open the children.
             world.splits.look(self)
+        if world.plan.caching_clients:
+            world.caches.look(self)
         self.generation += 1
         self.server = None
         if self.redis is not None:
@@ -320,6 +322,7 @@ class SimulatedNode:
         # Tick the engine directly: `Node.tick` would end the process on an exception, which must be a violation here.
         if self.server is not None and self.server.engine is not None:
             self._quiescence.check(self.server.engine)
+            self.world.caches.on_tick(self)
             self.server.engine.tick()
 
     def hears(self, speaker: SimulatedNode, process: int) -> bool:

@@ -26,15 +26,18 @@ from zlib import crc32
 from raftcache.catalog.metadata import initial_metadata
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Get, GetResult
+from tests.simulation.checkers.client_cache import ClientCacheChecker
 from tests.simulation.checkers.history import History
 from tests.simulation.checkers.invariants import InvariantChecker
 from tests.simulation.checkers.read_index import ReadIndexChecker
 from tests.simulation.checkers.splits import SplitChecker
 from tests.simulation.faults.damage_budget import DamageBudget
-from tests.simulation.faults.plan import Plan, draw_plan
+from tests.simulation.faults.plan import Fault, Plan, draw_plan
 from tests.simulation.workloads.clients import visit
 from tests.simulation.world.constants import PORT_BASE
 from tests.simulation.world.event_kinds import EventKind
@@ -86,6 +89,11 @@ class World:
         self.history = History()
         """The operations of all clients, with their results."""
         self.splits = SplitChecker(self)
+        self.caches = ClientCacheChecker(self)
+        self.read_cached: Callable[[Get], GetResult | None] = lambda get: None
+        """Answers a read from the cache of some client, or returns None. The workload of caching clients sets it."""
+        self.inject_cache_fault: Callable[[Fault], None] = lambda fault: None
+        """Does a fault to a caching client. The workload of caching clients sets it."""
         self.redis_settings: RedisSettings | None = None
         """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
         self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
@@ -323,6 +331,14 @@ class World:
     def shards_of(self, key: bytes) -> list[ShardId]:
         """Returns the shards that have owned the key so far, the present one last."""
         return self.splits.owners_so_far(slot_of(key))
+
+    def leaders_of(self, shard: ShardId) -> list[tuple[SimulatedNode, Replica]]:
+        """Returns the running replicas that believe they lead the shard, each with its node."""
+        return [
+            (node, replica)
+            for node in self.nodes.values()
+            if node.engine is not None and (replica := node.engine.local(shard)) is not None and replica.is_leader
+        ]
 
     def replicas_of(self, node: SimulatedNode) -> list[ReplicaId]:
         """Returns the replicas in the node's log, whether the node runs or not."""
