@@ -31,6 +31,8 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetad
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.shard_change import Split
 from raftcache.cli.backup import save
+from raftcache.client.local_cache.protocol import CacheProtocol
+from raftcache.client.local_cache.store import CopyStore, HeldDelegation
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
@@ -63,6 +65,13 @@ from raftcache.raft.messages import (
 )
 from raftcache.raft.quorum import joint_index, majority_of
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
+from raftcache.shard.cache.eviction import Evictor
+from raftcache.shard.client_cache import cached_slots, recall_gate
+from raftcache.shard.client_cache import leader as cache_leader
+from raftcache.shard.client_cache.copy_table import CopyTable
+from raftcache.shard.client_cache.delegations import CachingClient, CopyNotice, Delegation
+from raftcache.shard.client_cache.hub import ClientCacheHub
+from raftcache.shard.client_cache.leader import CacheLeader
 from raftcache.shard.raft_groups import log_writer
 from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedLeaders
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -79,6 +88,7 @@ from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.routing import router
 from raftcache.shard.routing.router import Router
+from raftcache.shard.settings import MS
 from raftcache.shard.split.copy import ShardCopy
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.checkpoints import Checkpointer
@@ -98,6 +108,7 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.operations import (
     CloseShard,
+    Evict,
     ImportRecords,
     KeyEntry,
     OpenShard,
@@ -106,6 +117,9 @@ from raftcache.statemachine.operations import (
     Scan,
     ScanResult,
     SessionStamp,
+    SetNamespaces,
+    Touch,
+    Transaction,
     WriteResult,
 )
 from raftcache.statemachine.split import open_commands
@@ -168,7 +182,8 @@ class Bug:
     with the balancer, "replicas" in those that also change the replica count,
     "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
     checkpoints, "queue", "pop" and "hash" in worlds with that Redis workload, "splits" in worlds with many splits
-    (a feature workload's name may follow), a damage budget's name in worlds with that
+    (a feature workload's name may follow), "caches" in worlds for caching clients (a scenario's name
+    follows), a damage budget's name in worlds with that
     budget, and None in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
     """
 
@@ -1448,6 +1463,299 @@ def count_skips_a_child(patch: Patches) -> None:
 @_bug("a range delete continues in only one child of a shard", "a token names slots", "splits range")
 def range_delete_skips_a_child(patch: Patches) -> None:
     patch.set(ranges, "shards_in", lambda gateway, slots: fanout.shards_in(gateway, slots)[:1])
+
+
+# --- The client cache: docs/how-it-works/client-cache.md ---------------------------------------------------------------
+
+
+def _count_grants_from(patch: Patches, start: Callable[[CopyStore, HeldDelegation], float]) -> None:
+    """Makes clients count the time of each grant from what `start` returns."""
+
+    def on_response(self: CacheProtocol, response: Any) -> None:
+        if response.HasField("grant") and response.delegation in self._by_id:
+            response.grant.extend_at = start(self._store, self._by_id[response.delegation])
+        original(self, response)
+
+    original = patch.set(CacheProtocol, "on_response", on_response)
+
+
+def _recall_nothing_for(patch: Patches, kind: type[Operation]) -> None:
+    """Lets the operations of this `kind` enter the log whatever clients have cached."""
+    original = patch.set(
+        recall_gate, "written_by", lambda operation: None if isinstance(operation, kind) else original(operation)
+    )
+
+
+@_bug("a client counts its time from the arrival of the grant", "Gray and Cheriton, 1989", "caches lag")
+def grant_counted_from_arrival(patch: Patches) -> None:
+    _count_grants_from(patch, lambda copies, delegation: copies.now())
+
+
+@_bug("a client counts its time from its latest request", "the grant may be for an older one", "caches lag")
+def grant_counted_from_last_request(patch: Patches) -> None:
+    _count_grants_from(patch, lambda copies, delegation: delegation.extend_at - delegation.extend_every)
+
+
+@_bug("a client uses the whole duration of a delegation", "clocks run at different rates", "caches lag")
+def grant_without_drift_margin(patch: Patches) -> None:
+    def notice(extend_at: float, valid_ms: int, report_reads: bool) -> Any:
+        return original(extend_at, valid_ms * 100 // cache_leader.CLIENT_PERCENT, report_reads)
+
+    original = patch.set(cache_leader, "GrantNotice", notice)
+
+
+@_bug("a leader grants time without asking a majority", "thesis §6.4", "caches old leaders")
+def grant_without_quorum(patch: Patches) -> None:
+    def extend(self: CacheLeader, delegation: Delegation, extend_at: float, now_ns: int, *, is_first: bool) -> None:
+        original(self, delegation, extend_at, now_ns, is_first=False)
+        if delegation in self._extensions and not delegation.recalls:
+            self._on_confirmed([self._extensions.pop(delegation)], SimpleNamespace(result=None))
+
+    original = patch.set(CacheLeader, "extend", extend)
+
+
+@_bug("a client gets time although it owes an acknowledgement", "it could stop a write for ever", "caches silence")
+def grant_despite_recall(patch: Patches) -> None:
+    original = patch.set(cache_leader, "_Extension", lambda *fields: replace(original(*fields), recalls_sent=0))
+
+
+@_bug("a leader extends a delegation whose copies it has forgotten", "the client still has them", "caches lag")
+def lapsed_delegation_extended(patch: Patches) -> None:
+    def tick(self: CacheLeader, now_ns: int) -> None:
+        for delegation in self.copies.delegations.values():
+            if now_ns >= delegation.expires_ns and delegation.keys and not delegation.is_ending:
+                self.copies.acknowledge(delegation, delegation.recalls_sent, now_ns)
+                for key in list(delegation.keys):
+                    self.copies.drop(delegation, key)
+                delegation.expires_ns = now_ns + self._duration_ms * MS
+        original(self, now_ns)
+
+    original = patch.set(CacheLeader, "tick", tick)
+
+
+@_bug("a client keeps the copies of a lapsed delegation under the next", "the leader has forgotten them", "caches lag")
+def lapsed_copies_revived(patch: Patches) -> None:
+    def end(self: CacheProtocol, delegation: HeldDelegation, reason: str) -> None:
+        if reason == "lapsed":
+            self._last_id += 1
+            self._by_id[self._last_id] = self._by_id.pop(delegation.id)
+            delegation.id, delegation.extend_at = self._last_id, 0.0
+        else:
+            original(self, delegation, reason)
+
+    original = patch.set(CacheProtocol, "_end", end)
+
+
+@_bug("a write does not wait for the acknowledgement of its recall", "Redis' CLIENT TRACKING", "caches mixed")
+def recall_not_awaited(patch: Patches) -> None:
+    def recall(self: CopyTable, namespace: int, keys: list[bytes], now_ns: int) -> None:
+        original(self, namespace, keys, now_ns)
+        for delegation in self.delegations.values():
+            self.acknowledge(delegation, delegation.recalls_sent, now_ns)
+
+    original = patch.set(CopyTable, "recall", recall)
+
+
+@_bug("a copy arrives after the messages that were sent next", "Redis' tracking on a second connection", "caches mixed")
+def recall_overtakes_copy(patch: Patches) -> None:
+    delayed: dict[CachingClient, list[Any]] = {}
+
+    def flush(self: CachingClient) -> None:
+        copies = [each for each in self._notices if isinstance(each[1], CopyNotice)]
+        self._notices = [each for each in self._notices if each not in copies] + delayed.get(self, [])
+        delayed[self] = copies
+        original(self)
+
+    original = patch.set(CachingClient, "flush", flush)
+
+
+@_bug("a copy is read before the log is applied", "a write in the log has passed the gate", "caches mixed")
+def copy_without_barrier(patch: Patches) -> None:
+    original = patch.set(cache_leader, "_QueuedFetch", lambda *fields: replace(original(*fields), barrier=0))
+
+
+@_bug("the slots of a waiting write get new copies", "the write would wait again", "caches silence")
+def copy_while_write_waits(patch: Patches) -> None:
+    patch.set(recall_gate.RecallGate, "expects_write_to", lambda self, slot: False)
+
+
+@_bug("the end of a stream frees its copies", "the client may not have noticed", "caches reconnects")
+def disconnect_frees_copies(patch: Patches) -> None:
+    def tick(self: CacheLeader, now_ns: int) -> None:
+        for delegation in list(self.copies.delegations.values()):
+            if not delegation.client.is_connected:
+                self.copies.remove(delegation, now_ns)
+        original(self, now_ns)
+
+    original = patch.set(CacheLeader, "tick", tick)
+
+
+@_bug("a client keeps its copies when it opens a new stream", "`previous_token` frees them", "caches reconnects")
+def copies_outlive_their_stream(patch: Patches) -> None:
+    def end_all(self: CacheProtocol, reason: str) -> None:
+        self._by_id, self._by_shard = {}, {}
+
+    patch.set(CacheProtocol, "end_all", end_all)
+
+
+@_bug("a new stream does not free the copies of the last one", "writers would wait for nobody", "caches reconnects")
+def previous_token_ignored(patch: Patches) -> None:
+    def connect(self: ClientCacheHub, send: Any, *, token: bytes, previous_token: bytes) -> Any:
+        return original(self, send, token=token, previous_token=b"")
+
+    original = patch.set(ClientCacheHub, "connect", connect)
+
+
+@_bug("a new leader writes to cached slots at once", "NFSv4's grace period", "caches failovers")
+def no_grace_period(patch: Patches) -> None:
+    patch.set(recall_gate.RecallGate, "_is_inherited", lambda self, namespace, key: False)
+
+
+@_bug(
+    "copies leave although the log does not have their slots", "the next leader knows nothing else", "caches failovers"
+)
+def cached_slots_not_logged(patch: Patches) -> None:
+    patch.set(cached_slots, "encode_slots", lambda slots: b"")
+
+
+@_bug("a leader logs only its own slots during its grace period", "it may be replaced too", "caches transfers")
+def inherited_slots_cleared_early(patch: Patches) -> None:
+    def propose(self: cached_slots.CachedSlots, slots: Any, delegation_ms: int, done: Any) -> None:
+        inherited, self.inherited = self.inherited, set()
+        original(self, slots, delegation_ms, done)
+        self.inherited = inherited
+
+    original = patch.set(cached_slots.CachedSlots, "propose", propose)
+
+
+@_bug(
+    "a leader transfer clears the slots of clients that have not responded",
+    "they still have copies",
+    "caches transfers",
+)
+def transfer_clears_all_slots(patch: Patches) -> None:
+    def record_slots(self: CacheLeader, slots: set[Slot]) -> None:
+        original(self, slots if self._start_transfer is None else set())
+
+    original = patch.set(CacheLeader, "_record_slots", record_slots)
+
+
+@_bug("a split closes a shard whose keys are cached", "its children know of no copies", "caches splits")
+def split_without_recall(patch: Patches) -> None:
+    patch.set(ClientCacheHub, "suspend", lambda self, replica: True)
+    _recall_nothing_for(patch, CloseShard)
+
+
+@_bug("a namespace is dropped while its keys are cached", "a drop changes every key", "caches mixed")
+def namespace_dropped_without_recall(patch: Patches) -> None:
+    _recall_nothing_for(patch, SetNamespaces)
+
+
+@_bug("a new leader drops a namespace during its grace period", "a drop changes every key", "caches failovers")
+def namespace_dropped_in_grace_period(patch: Patches) -> None:
+    def must_wait(self: recall_gate.RecallGate, write: Any, now_ns: int) -> Any:
+        write.awaits_grace &= not isinstance(write.request.operation, SetNamespaces)
+        return original(self, write, now_ns)
+
+    original = patch.set(recall_gate.RecallGate, "_must_wait", must_wait)
+
+
+@_bug("cached keys are evicted", "an eviction is a write", "caches eviction")
+def eviction_without_recall(patch: Patches) -> None:
+    patch.set(Evictor, "_without_cached", lambda self, replica, table, namespace, victims, urgent: victims)
+    _recall_nothing_for(patch, Evict)
+
+
+@_bug("a change of a TTL recalls nothing", "the key may expire sooner", "caches expiry")
+def touch_without_recall(patch: Patches) -> None:
+    _recall_nothing_for(patch, Touch)
+
+
+@_bug("a transaction recalls only the keys of its first branch", "conditions are judged later", "caches transactions")
+def else_branch_without_recall(patch: Patches) -> None:
+    def written_by(operation: Operation) -> Any:
+        return original(replace(operation, otherwise=()) if isinstance(operation, Transaction) else operation)
+
+    original = patch.set(recall_gate, "written_by", written_by)
+
+
+def _alter_reads_for_copies(patch: Patches, alter: Callable[[StateMachine, Any], None]) -> None:
+    """Calls `alter` with the state machine and the result whenever a leader has read a key for a copy."""
+
+    def send_copy(self: CacheLeader, fetch: Any, now_ns: int) -> Any:
+        def read(self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0) -> Any:
+            result = plain_read(self, operation, slot, now_ms)
+            alter(self, result)
+            return result
+
+        meanwhile = Patches()
+        plain_read = meanwhile.set(StateMachine, "read", read)
+        try:
+            return original(self, fetch, now_ns)
+        finally:
+            meanwhile.undo()
+
+    original = patch.set(CacheLeader, "_send_copy", send_copy)
+
+
+@_bug("leased keys get copies", "the end of a lease names no keys", "caches mixed")
+def leased_key_copied(patch: Patches) -> None:
+    def hide_lease(machine: StateMachine, result: Any) -> None:
+        if getattr(result, "entry", None) is not None:
+            result.entry = replace(result.entry, lease=0)
+
+    _alter_reads_for_copies(patch, hide_lease)
+
+
+@_bug("a key is cached as absent before its expiry is in the log", "the next leader may bring it back", "caches expiry")
+def unlogged_expiry_copied(patch: Patches) -> None:
+    _alter_reads_for_copies(patch, lambda machine, result: setattr(machine.table, "hid_early", False))
+
+
+@_bug("the margin of a TTL covers only the time after the read", "replicas count from the last entry", "caches idle")
+def ttl_margin_from_the_read(patch: Patches) -> None:
+    original = patch.set(
+        cache_leader, "copy_lifetime_ms", lambda entry, logged_ms: original(entry, entry.expiry_ms - entry.ttl_ms)
+    )
+
+
+@_bug("a copy lasts for all of its key's fixed TTL", "clocks run at different rates", "caches expiry")
+def copy_without_ttl_margin(patch: Patches) -> None:
+    def lifetime_ms(entry: KeyEntry, logged_ms: int) -> Any:
+        return original(entry, logged_ms) if entry.sliding_ms else entry.ttl_ms
+
+    original = patch.set(cache_leader, "copy_lifetime_ms", lifetime_ms)
+
+
+@_bug("a copy lasts beyond the time at which a read must renew its sliding TTL", "a key in use expires", "caches mixed")
+def copy_ignores_sliding_ttl(patch: Patches) -> None:
+    patch.set(cache_leader, "RENEW_BELOW_PERCENT", 0)
+
+
+@_bug("the shard time jumps after an outage without a grace period", "cached keys expire", "caches outages")
+def outage_jump_without_grace(patch: Patches) -> None:
+    def set_shard_time(self: ClockSync, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
+        ownership = replica.machine.ownership
+        delegation_ms, ownership.delegation_ms = ownership.delegation_ms, 0
+        original(self, replica, poll, now_ns)
+        ownership.delegation_ms = delegation_ms
+        self._caches.on_elected(replica, poll.began_ns)  # Writes keep their grace period.
+
+    original = patch.set(ClockSync, "_set_shard_time", set_shard_time)
+
+
+@_bug(
+    "a leader that steps down leaves its copies in the node's totals",
+    "the node would reach its limit",
+    "caches transfers",
+)
+def cache_totals_leak(patch: Patches) -> None:
+    def close(self: CopyTable, now_ns: int) -> None:
+        copies = self._totals.copies
+        original(self, now_ns)
+        self._totals.copies = copies
+
+    original = patch.set(CopyTable, "close", close)
 
 
 # --- The scrub: caught by tests/shard/repair/test_scrub.py ----------------------------------------------------------------------

@@ -15,12 +15,15 @@ from dataclasses import dataclass, field
 
 from tests.framework.raft.vote_floor_model import Violation, explore
 from tests.simulation.faults.plan import (
+    CACHE_SCENARIOS,
+    caching,
     changing_replica_count,
     checkpointing,
     draw_plan,
     leased,
     reading_at_followers,
     splitting,
+    with_caches,
 )
 from tests.simulation.run import run
 from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, REDIS_FEATURES, plan_with, splitting_with
@@ -34,6 +37,8 @@ SPECIAL_PLANS = (
     {"leases": leased, "followers": reading_at_followers, "checkpoints": checkpointing}
     | {name: lambda seed, name=name: plan_with(seed, name) for name in REDIS_FEATURES}
     | {"replicas": changing_replica_count, "splits": splitting}
+    | {f"caches {name}": lambda seed, name=name: caching(seed, name) for name in CACHE_SCENARIOS}
+    | {"caches splits": lambda seed: with_caches(splitting(seed))}
     | {
         f"splits {name}": lambda seed, name=name: splitting_with(seed, name)
         for name in ("ttl", "quota", "watch", *ALL_SHARDS_FEATURES)

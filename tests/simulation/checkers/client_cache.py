@@ -1,7 +1,7 @@
 """The invariants of the client cache. A *hit* is a read that a client answers from its own memory.
 
 cache: stale hit        a hit differs from the newest version of its key that any replica has applied
-cache: expired hit      a hit found a key whose expiry the log or the newest leader has reached
+cache: expired hit      a hit found a key whose expiry the log, the newest leader or a possible successor has reached
 cache: early absence    a hit found no key, although the log has not reached its expiry
 cache: sliding TTL      a hit found a key whose sliding TTL a read had to renew
 cache: namespace        a hit came from a namespace that its shard has dropped
@@ -109,7 +109,7 @@ class ClientCacheChecker:
         elif newest.expiry_ms:
             world.checker.count(f"cache hits with a {'sliding' if newest.sliding_ms else 'fixed'} TTL")
             left_ms = newest.expiry_ms - self._time_ms(shard)
-            if left_ms <= 0:
+            if left_ms <= 0 or newest.expiry_ms <= self._successor_time_ms(shard):
                 problem = "expired hit"
             elif left_ms + SLIDING_SLACK_MS < newest.sliding_ms * RENEW_BELOW_PERCENT // 100:
                 problem = "sliding TTL"
@@ -128,6 +128,16 @@ class ClientCacheChecker:
             if replica.raft.term == term and replica.is_clock_synced
         ]
         return max([checker.clocks_ms[shard], *estimates_ms])
+
+    def _successor_time_ms(self, shard: ShardId) -> int:
+        """Returns the highest shard time among the replicas that know of every commit. A new leader may go on from it."""
+        estimates_ms = [
+            replica.clock.now_ms(node.clock.monotonic_ns())
+            for node in self._world.nodes.values()
+            if node.engine is not None and (replica := node.engine.local(shard)) is not None
+            if replica.raft.log.commit >= self._world.checker.log(shard).top
+        ]
+        return max(estimates_ms, default=0)
 
     def on_hello(self, node: SimulatedNode, *, token: bytes, previous_token: bytes) -> None:
         """Checks that a node which has accepted the stream `token` has freed the copies of the one before."""

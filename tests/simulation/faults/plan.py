@@ -58,7 +58,7 @@ CACHE_SHARE = 0.3
 CACHE_DRIFT_PERCENT = 11
 """How wrong the rate of each clock may be for the client cache."""
 CACHE_FAULTS = ("pause", "cut", "cut responses", "lag", "never acknowledge", "reset", "reconnect", "kill", "close")
-"""The faults of a caching client. With "lag", responses take two thirds of a delegation. "reset" ends its streams and
+"""The faults of a caching client. With "lag", responses take up to two delegations. "reset" ends its streams and
 the nodes notice first; with "reconnect" the client does. After "kill" and "close" a new process takes its place.
 """
 SPLIT_SHARE = 0.4
@@ -78,6 +78,38 @@ SPLIT_STEPS = (
 )
 """The steps of a split at which a fault may hit, as `SplitChecker` reports them."""
 HOUR_MS = 3_600_000
+
+
+@dataclass(frozen=True, slots=True)
+class CacheScenario:
+    """The faults and the writes that a plan with caching clients draws from. Few of them together reach rare cases."""
+
+    leader_faults: dict[str, int] = field(default_factory=dict)
+    """The mean interval of each kind of fault, in milliseconds."""
+    client_faults: tuple[str, ...] = CACHE_FAULTS
+    delegations_ms: tuple[int, ...] = (500, 1_000, 2_000, 2_000, 3_000)
+    writes: tuple[str, ...] = ()
+    """The kinds of writes, by their names in `workloads.client_cache.writers`. Without any, all are used."""
+    drop_ms_max: int = 7_000
+    """The longest pause between two drops of a namespace."""
+    is_bursty: bool = False
+    """Whether writes come in bursts, with seconds between them in which the replicas' clocks drift apart."""
+
+
+CACHE_SCENARIOS = {
+    "mixed": CacheScenario({"isolate leader": 6_000}),
+    "lag": CacheScenario({}, ("lag", "cut"), (500, 1_000)),
+    "silence": CacheScenario({}, ("never acknowledge",), (1_000,), ("put", "put many")),
+    "reconnects": CacheScenario({}, ("reset", "reconnect")),
+    "old leaders": CacheScenario({"pause leader": 2_500}, delegations_ms=(500, 1_000)),
+    "failovers": CacheScenario({"crash leader": 2_000}, ("pause",), (2_000, 3_000), drop_ms_max=3_000),
+    "transfers": CacheScenario({"transfer leader": 700}, ("pause",), (3_000,)),
+    "outages": CacheScenario({"crash all": 3_000}, ("pause",), (3_000,), ("long TTL",)),
+    "expiry": CacheScenario({}, ("close",), writes=("short TTL", "TTL", "touch"), drop_ms_max=60_000),
+    "idle": CacheScenario({}, ("close",), writes=("TTL",), drop_ms_max=60_000, is_bursty=True),
+    "transactions": CacheScenario(writes=("transaction", "put many", "delete many")),
+    "eviction": CacheScenario({}, ("close",), writes=("put",), drop_ms_max=60_000),
+}
 
 
 class Extremes(random.Random):
@@ -225,6 +257,8 @@ class Plan:
     """The setting `jobs.bytes-per-second`, which paces the copy of a split."""
     caching_clients: int = 0
     """The number of clients that answer reads from their own memory; see `workloads.client_cache`."""
+    cache_scenario: str = "mixed"
+    """A key of `CACHE_SCENARIOS`."""
     delegation_ms: int = ClusterSettings().client_cache_delegation_ms
     copies_max: int = ClusterSettings().client_cache_copies_max
     faults: tuple[Fault, ...] = ()
@@ -296,12 +330,12 @@ def draw_plan(
     """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
     fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints. Two fifths of all
     these also split shards, and with `splits` all do. Three tenths have caching clients, and with `caches` all have; a
-    third of those get the plan that is made for them.
+    third of those get the plan of one of the `CACHE_SCENARIOS`.
     """
     draw = random.Random(f"caches {seed}")
     caches |= draw.random() < CACHE_SHARE and seed >= FIRST_CACHE_SEED
     if caches and budget is None and not planner and draw.random() < 1 / 3:
-        plan = _for_caches(seed, safety_ms)
+        plan = _for_caches(seed, safety_ms, draw.choice(list(CACHE_SCENARIOS)))
     else:
         plan = _draw_without_splits(seed, safety_ms, budget, planner=planner)
     drawn = seed >= FIRST_SPLIT_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
@@ -546,12 +580,12 @@ def with_splits(plan: Plan) -> Plan:
     )
 
 
-def caching(seed: int) -> Plan:
+def caching(seed: int, scenario: str = "mixed") -> Plan:
     """Returns a plan with many cache hits and recalls for its CPU time, and without other feature workloads."""
-    return with_caches(replace(_for_caches(seed, SAFETY_MS), features=()))
+    return with_caches(replace(_for_caches(seed, SAFETY_MS, scenario), features=()))
 
 
-def _for_caches(seed: int, safety_ms: int) -> Plan:
+def _for_caches(seed: int, safety_ms: int, scenario: str) -> Plan:
     """Returns a plan with a fast cluster and few writes, in which a leader is replaced sooner than a delegation ends."""
     draw = random.Random(f"mostly caches {seed}")
     script = _Script(draw, safety_ms)
@@ -563,21 +597,15 @@ def _for_caches(seed: int, safety_ms: int) -> Plan:
         for_ms = 10 if kind.startswith("crash") else draw.choice([800, 3_000])
         return Fault(at_ms, kind, for_ms=for_ms, how=how, number=draw.getrandbits(8))
 
-    means_ms = {
-        "isolate leader": 3_000,
-        "pause leader": 4_000,
-        "crash leader": 3_000,
-        "crash all": 4_000,
-        "transfer leader": 1_000,
-    }
-    for kind in draw.sample(sorted(means_ms), draw.choice([0, 1, 1, 2])):
-        script.every(means_ms[kind], partial(fault, kind))
-    # After an outage, the shard time jumps by what the wall clocks say.
-    outages_ms = [each.at_ms for each in script.faults if each.kind == "crash all"]
-    script.faults += [Fault(at_ms, "clock", node, number=5_000) for at_ms in outages_ms for node in (1, 2, 3)]
+    for kind, mean_ms in CACHE_SCENARIOS[scenario].leader_faults.items():
+        script.every(mean_ms, partial(fault, kind))
+    # After an outage, the shard time jumps by what the wall clocks say. They are set just before it.
+    outages_ms = [max(0, each.at_ms - 1) for each in script.faults if each.kind == "crash all"]
+    script.faults += [Fault(at_ms, "clock", node, number=30_000) for at_ms in outages_ms for node in (1, 2, 3)]
     return replace(
         _draw_plan(seed, safety_ms),
         faults=tuple(script.faults),
+        cache_scenario=scenario,
         settings=EngineSettings(
             election_timeout_ticks=5,
             heartbeat_ticks=1,
@@ -596,7 +624,7 @@ def _for_caches(seed: int, safety_ms: int) -> Plan:
         clones=False,
         flips_node=0,
         degraded="",
-        clients=1,
+        clients=0 if CACHE_SCENARIOS[scenario].is_bursty else 1,
         client_timeout_ms=3_000,
         counters=0,
         pipelines=0,
@@ -609,8 +637,9 @@ def with_caches(plan: Plan) -> Plan:
     """Returns the plan with caching clients and their faults, and mostly with clocks that are as wrong as they may be."""
     draw = random.Random(f"caching {plan.seed}")
     script, clients = _Script(draw, plan.safety_ms, list(plan.faults)), draw.choice([3, 5])
+    scenario = CACHE_SCENARIOS[plan.cache_scenario]
     # Leaders give a slow client no copies for a minute, so every plan replaces clients.
-    kinds = [*draw.sample(CACHE_FAULTS, draw.choice([1, 2, 4])), "close"]
+    kinds = [*draw.choices(scenario.client_faults, k=draw.choice([2, 4])), "close"]
 
     def fault(at_ms: int) -> Fault:
         for_ms = draw.choice([30, 700, 2_500, 5_000])
@@ -624,7 +653,7 @@ def with_caches(plan: Plan) -> Plan:
         plan,
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         caching_clients=clients,
-        delegation_ms=draw.choice([500, 1_000, 2_000, 2_000, 3_000]),
+        delegation_ms=draw.choice(scenario.delegations_ms),
         copies_max=40 if draw.random() < 0.1 else plan.copies_max,
     )
 

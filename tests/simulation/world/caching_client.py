@@ -203,7 +203,8 @@ class _Stream:
         self._at_node(self._requests_due_ns - self._world.now_ns, lambda: self._is_broken or function())
 
     def _to_client(self, messages: list[bytes | None]) -> None:
-        lag_ns = self._world.plan.delegation_ms * MS * 2 // 3 if self._client.fault_ns("lag") else 0
+        client = self._client
+        lag_ns = client.random.randrange(2 * self._world.plan.delegation_ms * MS) if client.fault_ns("lag") else 0
         self._responses_due_ns = max(self._responses_due_ns, self._arrival_ns("cut", "cut responses") + lag_ns)
         delay_ns = self._responses_due_ns - self._world.now_ns
         self._world.after(delay_ns, lambda: self._is_broken or self._arrive(messages), kind=EventKind.MESSAGE)

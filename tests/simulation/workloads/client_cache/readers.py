@@ -74,10 +74,9 @@ class CacheReaders(Feature):
 
     def _read_for_workload(self, get: Get) -> GetResult | None:
         """Returns the result of another workload's `get` from the cache of a random client, or None after a miss."""
-        client, caches = self.random.choice(self._clients), self.world.caches
-        if caches.namespaces.get(caches.shard_of(get.key), {}).get(client.namespace) != get.namespace:
-            return None
-        return self._read(client, get.key)
+        numbers = self.world.caches.namespaces.get(self.world.caches.shard_of(get.key), {})
+        clients = [each for each in self._clients if numbers.get(each.namespace) == get.namespace]
+        return self._read(self.random.choice(clients), get.key) if clients else None
 
     def _read(self, client: SimulatedCachingClient, key: bytes) -> GetResult | None:
         """Reads `key` from the client's cache. Returns the checked result, or None after a miss."""

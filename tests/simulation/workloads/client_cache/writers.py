@@ -38,6 +38,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, Eviction
 from tests.simulation.checkers.history import Event
+from tests.simulation.faults.plan import CACHE_SCENARIOS
 from tests.simulation.workloads.clients import ask_and_record
 from tests.simulation.workloads.counters import USER, SingleReplySink
 from tests.simulation.workloads.feature import Feature, Outcome
@@ -76,16 +77,21 @@ class CacheWriters(Feature):
 
     def start(self) -> None:
         self._written = 0
+        self._scenario = CACHE_SCENARIOS[self.world.plan.cache_scenario]
         self._pause_ms_max = self.random.choice([150, 400])
         for begin in (self._use_register, self._write, self._replace_namespace):
             self.later(500, begin)
+
+    def _is_idle(self) -> bool:
+        """Returns whether the writers pause now, which they do for three seconds of four if writes come in bursts."""
+        return self._scenario.is_bursty and self.world.now_ns // (1_000 * MS) % 4 != 1
 
     def _value(self) -> bytes:
         self._written += 1
         return b"%d.%d" % (WRITER, self._written)
 
     def _use_register(self) -> None:
-        if nodes := self.world.reachable():
+        if not self._is_idle() and (nodes := self.world.reachable()):
             key, value = self.random.choice(REGISTERS), self.random.choice([None, self._value()])
             event = Event(WRITER, "put" if value else "get", key, value, self.world.now_ns)
             operation = Put(key, value) if value else Get(key)
@@ -106,7 +112,7 @@ class CacheWriters(Feature):
             node = self.random.choice(nodes)
             self.world.after(0, partial(node.engine.replicated_metadata.update, changed, lambda _: None), node=node)
         exists = any(NAMESPACE in names for names in self.world.caches.namespaces.values())
-        self.later(7_000 if exists else 1_000, self._replace_namespace)
+        self.later(self._scenario.drop_ms_max if exists else 1_000, self._replace_namespace)
 
     def _write(self) -> None:
         self.later(self._pause_ms_max, self._write)
@@ -115,7 +121,7 @@ class CacheWriters(Feature):
         shard = world.shard_of(key)
         namespace = world.caches.namespaces.get(shard, {}).get(draw.choice([DEFAULT_NAME, NAMESPACE]))
         nodes = [node for node, _ in world.leaders_of(shard)] if draw.random() < 0.7 else world.reachable()
-        if namespace is None or not nodes:
+        if namespace is None or not nodes or self._is_idle():
             return
         node, operation = draw.choice(nodes), self._draw_operation(key, namespace)
         if isinstance(operation, GrantLease):
@@ -132,20 +138,20 @@ class CacheWriters(Feature):
         neighbour = replace(put, key=VARIED_KEYS[VARIED_KEYS.index(key) ^ 1])
         keys = sorted({key, *[each for each in draw.sample(VARIED_KEYS, 2) if shard_of(each) == shard_of(key)]})
         is_absent = Condition(key, ConditionKind.ABSENT)
-        return draw.choice(
-            [
-                put,
-                replace(put, ttl_ms=draw.randint(1, 2_500)),
-                replace(put, ttl_ms=draw.randint(2_000, 4_000)),
-                replace(put, ttl_ms=draw.choice([3_000, 15_000]), ttl_kind=TtlKind.SLIDING),
-                Delete(key, namespace=namespace),
-                Touch(key, draw.choice([50, 3_000]), namespace=namespace),
-                Transaction((is_absent,), then=(put,), otherwise=(neighbour,), namespace=namespace),
-                PutMany(keys, [put.value] * len(keys), namespace=namespace),
-                DeleteMany(keys, Revision(1 << 60), namespace),
-                GrantLease(key, draw.choice([1_500, 3_000]), namespace=namespace),
-            ]
-        )
+        writes = {
+            "put": put,
+            "short TTL": replace(put, ttl_ms=draw.randint(1, 1_500)),
+            "TTL": replace(put, ttl_ms=draw.randint(2_000, 4_000)),
+            "long TTL": replace(put, ttl_ms=20_000),
+            "sliding TTL": replace(put, ttl_ms=draw.choice([3_000, 15_000]), ttl_kind=TtlKind.SLIDING),
+            "delete": Delete(key, namespace=namespace),
+            "touch": Touch(key, draw.choice([50, 3_000]), namespace=namespace),
+            "transaction": Transaction((is_absent,), then=(put,), otherwise=(neighbour,), namespace=namespace),
+            "put many": PutMany(keys, [put.value] * len(keys), namespace=namespace),
+            "delete many": DeleteMany(keys, Revision(1 << 60), namespace),
+            "lease": GrantLease(key, draw.choice([1_500, 3_000]), namespace=namespace),
+        }
+        return writes[draw.choice(self._scenario.writes or list(writes))]
 
     def _on_lease(self, put: Put, outcome: Outcome) -> None:
         if isinstance(outcome, LeaseResult):
