@@ -3,6 +3,7 @@
 - `test_simulation`: ordinary seeds, determinism, shrinking, and the history checker.
 - `test_regressions`: bugs that the simulator once found.
 - `test_checkpoints`: checkpoints under crashes, and damaged states.
+- `test_client_cache`: clients that answer reads from their own memory.
 - `test_damage`: disks that damage their files.
 - `test_eviction`: namespaces that evict.
 - `test_expiry`: keys with a TTL.
