@@ -78,8 +78,7 @@ class CopyTable:
             self.slots[holders.slot] = self.slots.get(holders.slot, 0) + 1
         holders.delegations.append(delegation)
         delegation.keys[key] = fetch_number
-        delegation.client.copies += 1
-        self._totals.copies += 1
+        delegation.client.count(copies=1)
 
     def drop(self, delegation: Delegation, key: bytes) -> None:
         """Records that the client of `delegation` does not cache `key`. If it was asked to drop the key, only its
@@ -92,8 +91,7 @@ class CopyTable:
 
     def _on_dropped(self, delegation: Delegation, key: bytes, holders: _KeyHolders) -> None:
         """Counts one cached copy of `key` less, and removes the key from the table if that was the last one."""
-        delegation.client.copies -= 1
-        self._totals.copies -= 1
+        delegation.client.count(copies=-1)
         if not (holders.delegations or holders.unacknowledged):
             del self._holders[delegation.namespace, key]
             self.slots[holders.slot] -= 1

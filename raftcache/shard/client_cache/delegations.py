@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.ids import ShardId
+from raftcache.ids import NO_USER, ShardId, UserId
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import KeyEntry
 
@@ -26,6 +26,9 @@ RETRY_MS: Final = {
     "unavailable": 200,
 }
 """Each reason for which a client gets no copy, with the usual time after which it may ask again."""
+CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
+NODE_UNSENT_BYTES_MAX: Final = 32 << 20
+"""No copies are made while this many bytes wait to be sent to all caching clients of the node."""
 SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * MS
 """A recall counts as slow if its acknowledgement takes longer than this, which is some tens of plain writes."""
 SLOW_RECALLS_MAX: Final = 2
@@ -77,17 +80,27 @@ CacheNotice = GrantNotice | CopyNotice | RecallNotice | RefusalNotice
 """A message from a shard's leader to a caching client."""
 
 
-class CacheTotals:
-    """The counts that all caching clients and leaders of one node share, for its limits and its metrics."""
+class CacheUsage:
+    """What one caching client, all those of one user, or all those of a node take of the node's resources."""
 
     def __init__(self) -> None:
+        self.clients = 0
         self.copies = 0
         """The copies that clients have or have asked for, including those whose recall is not acknowledged."""
         self.fetches = 0
         """The requests for copies that wait in the leaders' queues."""
+        self.unsent_bytes = 0
+        """The bytes of the values and messages that wait to be sent."""
+
+
+class CacheTotals(CacheUsage):
+    """The counts that all caching clients and leaders of one node share, for its limits and its metrics."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_user: dict[UserId, CacheUsage] = {}
         self.cooldowns = 0
         """The keys of which the leaders remember a recent recall."""
-        self.unsent_bytes = 0
         self.recalls = 0
         self.revocations = 0
         """How many delegations have run out while they had copies."""
@@ -101,7 +114,7 @@ class CachingClient:
 
     def __init__(
         self,
-        token: bytes,
+        user: UserId,
         totals: CacheTotals,
         send: Callable[[list[tuple[int, CacheNotice]]], None],
         on_notice: Callable[[CachingClient], None],
@@ -109,13 +122,11 @@ class CachingClient:
         """Creates a client without copies. `on_notice` is called when a message for it is queued, and must arrange a
         call of `flush`, which passes the messages to `send`.
         """
-        self.token = token
-        """The secret by which the client's next stream can release this one's delegations."""
         self.delegations: dict[int, Delegation] = {}
         self.is_connected = True
-        self.copies = 0
-        self.unsent_bytes = 0
-        """The bytes of the values in `_notices`, and of the messages that the transport has not taken."""
+        self.usage = CacheUsage()
+        self._user_usage = totals.by_user.setdefault(user, CacheUsage())
+        self._has_user = user != NO_USER
         self.penalty_until_ns = 0
         """Until this time the client gets no copies, because it was slow to acknowledge recalls."""
         self._slow_recalls = 0
@@ -153,12 +164,40 @@ class CachingClient:
     def count_unsent(self, size: int) -> None:
         """Adds `size`, which may be negative, to the bytes that wait to be sent to this client and to all clients."""
         if self.is_connected:
-            self.unsent_bytes += size
-            self._totals.unsent_bytes += size
+            self.count(unsent_bytes=size)
+
+    def count(self, *, clients: int = 0, copies: int = 0, fetches: int = 0, unsent_bytes: int = 0) -> None:
+        """Adds the given amounts, which may be negative, to the usage of this client, of its user, and of the node."""
+        for usage in (self.usage, self._user_usage, self._totals):
+            usage.clients += clients
+            usage.copies += copies
+            usage.fetches += fetches
+            usage.unsent_bytes += unsent_bytes
+
+    def may_connect(self, clients_max: int) -> bool:
+        """Returns whether the node, which allows `clients_max` caching clients, has a place for this one."""
+        return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
+
+    def may_fetch(self, copies_max: int) -> bool:
+        """Returns whether this client may cache another key, if the node gives out at most `copies_max` copies."""
+        own, by_user, total = [max(of.copies, of.fetches) for of in (self.usage, self._user_usage, self._totals)]
+        return 4 * own < copies_max and self._has_share(by_user=by_user, total=total, limit=copies_max)
+
+    def accepts_values(self) -> bool:
+        """Returns whether so few bytes wait to be sent that another value may be queued for this client."""
+        return self.usage.unsent_bytes < CLIENT_UNSENT_BYTES_MAX and self._has_share(
+            by_user=self._user_usage.unsent_bytes, total=self._totals.unsent_bytes, limit=NODE_UNSENT_BYTES_MAX
+        )
+
+    def _has_share(self, *, by_user: int, total: int, limit: int) -> bool:
+        """Returns whether the client's user may take more of a resource of the node. With access control, a user may
+        take four fifths of what the others leave of `limit`, so that none can shut the others out.
+        """
+        return 5 * by_user < 4 * (limit - total + by_user) if self._has_user else total < limit
 
     def on_disconnected(self) -> None:
         """Notes that the client's stream has ended. Its copies still count, because it may not know that yet."""
-        self.count_unsent(-self.unsent_bytes)
+        self.count_unsent(-self.usage.unsent_bytes)
         self.is_connected = False
 
     def judge_recall(self, *, sent_ns: int, now_ns: int) -> None:

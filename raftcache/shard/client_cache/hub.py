@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import InvalidRequest, Overloaded
-from raftcache.ids import CATALOG_SHARD, ShardId
+from raftcache.ids import CATALOG_SHARD, ShardId, UserId
 from raftcache.shard.client_cache.delegations import CacheNotice, CachingClient, Delegation
 from raftcache.shard.client_cache.leader import CacheContext, CacheLeader
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -59,26 +59,34 @@ class ClientCacheHub:
     # --- For the gateway ----------------------------------------------------------------------------------------------
 
     def connect(
-        self, send: Callable[[list[tuple[int, CacheNotice]]], None], *, token: bytes, previous_token: bytes
+        self,
+        send: Callable[[list[tuple[int, CacheNotice]]], None],
+        user: UserId,
+        *,
+        token: bytes,
+        previous_token: bytes,
     ) -> CachingClient:
-        """Registers a caching client under its secret `token`. `send` gets the messages for it, each with the number of
-        its delegation. The copies that the client had under `previous_token` count as dropped.
+        """Registers a caching client of `user` under its secret `token`. `send` gets the messages for it, each with the
+        number of its delegation. The copies that the client had under `previous_token` count as dropped.
 
         Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
         """
         if token in self.clients:
             raise InvalidRequest("the token is in use: draw a new one for each stream", metadata={"field": "token"})
-        client, previous = CachingClient(token, self.totals, send, self._on_notice), self.clients.get(previous_token)
+        client, previous = CachingClient(user, self.totals, send, self._on_notice), self.clients.get(previous_token)
         if previous is not None:
             for delegation in list(previous.delegations.values()):
                 self.leaders[delegation.shard].copies.remove(delegation, self._clock.monotonic_ns())
             client.penalty_until_ns = previous.penalty_until_ns
             self._context.ready_queue.schedule_turn()
         clients_max = self._context.registry.metadata.settings.client_cache_clients_max
-        if len(self.clients) >= clients_max:
+        if not client.may_connect(clients_max):
             self.totals.refusals["limit"] += 1
-            raise Overloaded(f"this node has reached client-cache.clients-max, {clients_max}: read without a cache")
+            raise Overloaded(
+                f"client-cache.clients-max is {clients_max}, and this user has its share: read without a cache"
+            )
         self.clients[token] = client
+        client.count(clients=1)
         return client
 
     def begin(self, delegation: Delegation, update: DelegationUpdate) -> None:
@@ -193,7 +201,9 @@ class ClientCacheHub:
                 leader.tick(self._clock.monotonic_ns())
             else:
                 self._remove_leader(leader)
-        self.clients = {token: each for token, each in self.clients.items() if each.is_connected or each.delegations}
+        for token in [token for token, each in self.clients.items() if not (each.is_connected or each.delegations)]:
+            self.clients.pop(token).count(clients=-1)
+        self.totals.by_user = {user: usage for user, usage in self.totals.by_user.items() if usage.clients}
 
     def _add_leader(self, replica: Replica, elected_ns: int) -> CacheLeader:
         """Begins to track which clients cache keys of `replica`, which has led since `elected_ns` or earlier."""

@@ -48,9 +48,6 @@ VALUE_BYTES_MAX: Final = 1 << 20
 """The largest value that gets copies. A recall waits behind the values that were sent before it."""
 TTL_MS_MIN: Final = 1_000
 """A key that expires sooner gets no copies."""
-CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
-NODE_UNSENT_BYTES_MAX: Final = 32 << 20
-"""No copies are made while this many bytes wait to be sent to all caching clients of the node."""
 FETCH_WORK_BYTES: Final = 4096
 """What one fetch counts for in the work of a turn, besides its value."""
 SHRINK_EVERY_NS: Final[int] = 60_000 * MS
@@ -155,7 +152,8 @@ class CacheLeader:
         holds, or `is_current` does not.
         """
         self.copies.close(now_ns)
-        self._context.totals.fetches -= len(self._fetches) + len(self._unrecorded)
+        for fetch in [*self._fetches, *self._unrecorded]:
+            fetch.delegation.client.count(fetches=-1)
         if self.gate.has_waiting():
             self._context.ready_queue.add(self.replica)
         self.replica.writes.set_key_gate(None)
@@ -248,7 +246,7 @@ class CacheLeader:
         """Refuses or queues a client's request for a copy of `key`. Once it is queued, writes of the key notice it."""
         if delegation.is_ending or delegation.keys.get(key):
             return
-        client, totals, namespace, slot = delegation.client, self._context.totals, delegation.namespace, slot_of(key)
+        client, namespace, slot = delegation.client, delegation.namespace, slot_of(key)
         copies_max = self._context.registry.metadata.settings.client_cache_copies_max
         cooldown_ms = self.copies.cooldown_ms(namespace, key, now_ns)
         # An eviction names a longer key by its digest, which the gate would not recognize.
@@ -258,11 +256,11 @@ class CacheLeader:
             client.refuse(delegation.id, key, "unavailable")
         elif cooldown_ms or self.gate.expects_write_to(slot):
             client.refuse(delegation.id, key, "written", cooldown_ms)
-        elif max(totals.copies, totals.fetches, 4 * client.copies) >= copies_max or self.copies.is_full(namespace, key):
+        elif not client.may_fetch(copies_max) or self.copies.is_full(namespace, key):
             client.refuse(delegation.id, key, "limit")
         else:
             self._fetch_count += 1
-            totals.fetches += 1
+            client.count(fetches=1)
             self.copies.add(delegation, key, self._fetch_count)
             self._fetches.append(_QueuedFetch(delegation, key, slot, self._fetch_count, self.replica.raft.last_index))
             self._wake()
@@ -278,8 +276,8 @@ class CacheLeader:
                 self._wake()
                 return
             fetch, before_bytes = fetches.popleft(), machine.table.work_bytes
-            self._context.totals.fetches -= 1
             delegation = fetch.delegation
+            delegation.client.count(fetches=-1)
             if delegation.keys.get(fetch.key) == fetch.number and not delegation.is_ending:
                 reason = self._reason_against(delegation, now_ns) or self._send_copy(fetch, now_ns)
                 if reason:
@@ -293,8 +291,8 @@ class CacheLeader:
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
-        delegation, machine, totals = fetch.delegation, self._machine, self._context.totals
-        if delegation.client.unsent_bytes >= CLIENT_UNSENT_BYTES_MAX or totals.unsent_bytes >= NODE_UNSENT_BYTES_MAX:
+        delegation, machine = fetch.delegation, self._machine
+        if not delegation.client.accepts_values():
             return "unavailable"
         result = machine.read(Get(fetch.key, delegation.namespace), fetch.slot, self.replica.clock.now_ms(now_ns))
         if not isinstance(result, GetResult):
@@ -314,7 +312,7 @@ class CacheLeader:
         elif self._context.space.delete_refusal(self.replica):
             return "limit"
         else:
-            totals.fetches += 1
+            delegation.client.count(fetches=1)
             self._unrecorded.append(fetch)
         return ""
 

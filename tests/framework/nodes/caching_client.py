@@ -10,13 +10,20 @@ from raftcache.client.local_cache.store import CopyStore
 from raftcache.gateway.grpc.kv.cache import CacheService
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.gateway.routes import MetadataRoutes
+from raftcache.node.admin.peer_client import PeerClient
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1.cache_pb2 import CacheRequest, CacheResponse
 from tests.framework.gateway.memory_node import MemoryNode, call_of
-from tests.framework.nodes.cluster import InProcessNode
+from tests.framework.nodes.cluster import InProcessNode, administer
 
 MISS = "miss"
 GATEWAY = MemoryNode().gateway()
+
+
+def configure(node: InProcessNode, **settings: object) -> None:
+    """Changes fields of the cluster's settings."""
+    peers = PeerClient(node.server)
+    administer(node.nodes, peers.update_metadata(lambda old: replace(old, settings=replace(old.settings, **settings))))
 
 
 class SteppedCachingClient:

@@ -5,15 +5,14 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import DeadlineExpired, RecallPending
-from raftcache.node.admin.peer_client import PeerClient
 from raftcache.shard.client_cache.cached_slots import decode_slots
 from raftcache.shard.client_cache.copy_table import HOLDERS_MAX
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Append, OpenSession, SessionStamp, WriteResult
 from raftcache.v1.cache_pb2 import CacheRequest
-from tests.framework.nodes.caching_client import MISS, SteppedCachingClient
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
+from tests.framework.nodes.caching_client import MISS, SteppedCachingClient, configure
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
 DELEGATION_TICKS = 20
 
@@ -54,11 +53,6 @@ def ticks_until(nodes: InProcessCluster, write: PendingRequest, *live: SteppedCa
 
 def cached_slots(node: InProcessNode) -> set[int]:
     return decode_slots(node.replica().machine.ownership.cached_slots)
-
-
-def configure(node: InProcessNode, **settings: object) -> None:
-    peers = PeerClient(node.server)
-    administer(node.nodes, peers.update_metadata(lambda old: replace(old, settings=replace(old.settings, **settings))))
 
 
 def test_a_write_stays_out_of_the_log_until_every_copy_is_dropped(nodes, leader, client) -> None:

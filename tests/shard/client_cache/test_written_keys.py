@@ -1,6 +1,5 @@
 """Every operation says which cached copies it makes stale, and says the truth."""
 
-
 import pytest
 
 from raftcache.shard.client_cache.written_keys import WrittenKeys, WrittenNamespaces, written_by

@@ -22,6 +22,7 @@ from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import ShardId
 from raftcache.shard.client_cache.delegations import (
+    CLIENT_UNSENT_BYTES_MAX,
     CacheNotice,
     CachingClient,
     CopyNotice,
@@ -30,7 +31,6 @@ from raftcache.shard.client_cache.delegations import (
     RecallNotice,
 )
 from raftcache.shard.client_cache.hub import ClientCacheHub, DelegationUpdate
-from raftcache.shard.client_cache.leader import CLIENT_UNSENT_BYTES_MAX
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.v1 import cache_pb2
@@ -98,14 +98,14 @@ class CacheStream:
     def _on_hello(self, hello: cache_pb2.CacheHello) -> None:
         """Registers the client that has sent the stream's first message. Raises: `RaftCacheError` if it is refused."""
         gateway = self._gateway
-        gateway.authorizer.permissions(self._peer.login, CACHE)
+        user = gateway.authorizer.permissions(self._peer.login, CACHE).user_id
         gateway.check_cluster(self._peer.cluster)
         if len(hello.token) != TOKEN_BYTES:
             advice = f"begin the stream with `hello`, whose token has {TOKEN_BYTES} random bytes"
             raise InvalidRequest(advice, metadata={"field": "hello"})
         gateway.readable_keys(self._peer, CACHE, gateway.namespace_for(self._peer, CACHE, hello.namespace), b"", None)
         self._namespace = hello.namespace
-        self._client = self._hub().connect(self._send, token=hello.token, previous_token=hello.previous_token)
+        self._client = self._hub().connect(self._send, user, token=hello.token, previous_token=hello.previous_token)
 
     def _on_request(self, client: CachingClient, request: cache_pb2.CacheRequest) -> None:
         """Handles one request about the client's copies of a shard. Giving copies up needs no rights.
@@ -163,7 +163,7 @@ class CacheStream:
         sizes = [len(message) for message in messages]
         self._unsent_sizes.extend(sizes)
         self._client.count_unsent(sum(sizes))
-        self._is_full = self._is_full or self._client.unsent_bytes >= CLIENT_UNSENT_BYTES_MAX
+        self._is_full = self._is_full or self._client.usage.unsent_bytes >= CLIENT_UNSENT_BYTES_MAX
         self._sink.send(messages)
 
     def sent(self, count: int) -> None:

@@ -1,0 +1,29 @@
+"""What hostile or dead caching clients can take from other users, and from the node's event loop."""
+
+from raftcache.v1.cache_pb2 import CacheRequest
+from tests.framework.auth import AuthBench
+from tests.framework.nodes.caching_client import SteppedCachingClient, configure
+from tests.framework.nodes.cluster import InProcessCluster
+
+
+def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
+    node, auth = InProcessCluster(1).lead(), AuthBench()
+    configure(node, client_cache_clients_max=50, client_cache_copies_max=200)
+    node.nodes.put(node, b"large", bytes(1 << 20))
+    greedy, polite = auth.add_user("greedy", "readonly"), auth.add_user("polite", "readonly")
+    clients = [SteppedCachingClient(node, login=greedy, authorizer=auth.authorizer) for _ in range(50)]
+    for each in clients:
+        each.ask(b"{large}1", b"{large}2", b"{large}3", b"large")
+        node.nodes.run()
+    for each in clients:
+        each.ask(*[b"%d" % number for number in range(10)])
+    totals = node.engine.client_caches.totals
+    assert (40, 160, 26) == (totals.clients, totals.copies, totals.unsent_bytes >> 20)
+    SteppedCachingClient(node, login=polite, authorizer=auth.authorizer).hold(b"large")
+
+
+def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
+    node = InProcessCluster(1).lead()
+    configure(node, client_cache_copies_max=40)
+    SteppedCachingClient(node).request(*[CacheRequest(delegation=1, shard=1, dropped=[b"k"], fetch=[b"k"])] * 50)
+    assert 10 == node.engine.client_caches.totals.fetches
