@@ -3,21 +3,30 @@
 Rules of this file:
 - a copy counts from the arrival of its fetch until the client says that it has dropped it, or its delegation runs out;
 - after a recall, its key has a *cooldown* without copies. That doubles while recalls follow each other closely, so a
-  key that is written often ends up with one recall a minute.
+  key that is written often ends up with one recall a minute;
+- work is bounded. Beyond `RECALLS_PER_TICK`, whole delegations are ended instead, and the copies of a delegation that
+  is gone are freed in steps. Their keys count as cached until then.
 """
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from raftcache.ids import Slot
 from raftcache.shard.client_cache.delegations import CacheTotals, CachingClient, Delegation, RecallNotice
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
+from raftcache.time_budget import WorkBudget
 
 HOLDERS_MAX: Final = 256
 """The most clients with a copy of one key. Recalling so many takes the leader about 10 ms."""
 RECALL_KEYS_MAX: Final = 4096
 """The most keys in one recall. With the longest keys, it has half the 4 MiB that gRPC clients accept by default."""
+RECALLS_PER_TICK: Final = 8192
+"""The most copies that the leaders of one node recall between two ticks, which takes about 10 ms."""
+FREED_COPY_WORK_BYTES: Final = 256
+"""What freeing one copy counts for in the work of a turn."""
 COOLDOWN_NS_MIN: Final[int] = 1_000 * MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * MS
@@ -29,12 +38,14 @@ COOLDOWNS_MAX: Final = 65_536
 class _KeyHolders:
     """The clients that may have one key in their caches."""
 
-    __slots__ = ("delegations", "slot", "unacknowledged")
+    __slots__ = ("delegations", "is_recalled", "slot", "unacknowledged")
 
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
         self.delegations: list[Delegation] = []
-        """The delegations whose copies were not recalled."""
+        """The delegations whose copies no `RecallNotice` has named."""
+        self.is_recalled = False
+        """Whether all clients were asked to drop the key. No other gets a copy until they have."""
         self.unacknowledged = 0
         """The number of copies that were recalled, and may still be in use."""
 
@@ -42,12 +53,16 @@ class _KeyHolders:
 class CopyTable:
     """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
 
-    def __init__(self, totals: CacheTotals) -> None:
+    def __init__(self, totals: CacheTotals, wake: Callable[[], None]) -> None:
+        """Creates an empty table. It calls `wake` when it needs a call of `free_some`."""
+        self._wake = wake
         self.delegations: dict[CachingClient, Delegation] = {}
         self.slots: dict[Slot, int] = {}
         """The number of keys with copies in each slot that has any."""
         self.version = 0
         """A number that rises whenever a waiting write may have become free to go."""
+        self.unfreed: deque[Delegation] = deque()
+        """The delegations that were removed, and whose copies `free_some` has yet to take out of the table."""
         self._totals = totals
         self._holders: dict[tuple[int, bytes], _KeyHolders] = {}
         self._cooldowns: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
@@ -66,7 +81,7 @@ class CopyTable:
         """Returns for how many more milliseconds no client may cache `key` because it was written lately, or 0."""
         left_ns = self._cooldowns.get((namespace, key), (now_ns, 0))[0] - now_ns
         holders = self._holders.get((namespace, key))
-        if holders is not None and holders.unacknowledged:
+        if holders is not None and holders.is_recalled:
             left_ns = max(left_ns, COOLDOWN_NS_MIN)
         return max(0, left_ns // MS)
 
@@ -94,6 +109,7 @@ class CopyTable:
         delegation.client.count(copies=-1)
         if not (holders.delegations or holders.unacknowledged):
             del self._holders[delegation.namespace, key]
+            self.version += holders.is_recalled
             self.slots[holders.slot] -= 1
             if not self.slots[holders.slot]:
                 del self.slots[holders.slot]
@@ -105,9 +121,15 @@ class CopyTable:
         recalled: dict[Delegation, list[bytes]] = {}
         for key in keys:
             holders = self._holders.get((namespace, key))
-            if holders is None or not holders.delegations:
+            if holders is None or holders.is_recalled:
                 continue
+            holders.is_recalled = True
             self._start_cooldown(namespace, key, now_ns)
+            self._totals.recalls_in_tick += len(holders.delegations)
+            if self._totals.recalls_in_tick > RECALLS_PER_TICK:
+                for delegation in holders.delegations:
+                    self.end(delegation, "written", now_ns)
+                continue
             while holders.delegations:
                 delegation = holders.delegations.pop()
                 if delegation.keys.pop(key):
@@ -127,13 +149,15 @@ class CopyTable:
     def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
         """Records that the client of `delegation` has dropped the keys of all its recalls up to `number`."""
         while delegation.recalls and delegation.recalls[0].number <= number:
-            notice = delegation.recalls.popleft()
-            delegation.client.judge_recall(sent_ns=notice.sent_ns, now_ns=now_ns)
-            self.version += 1
-            for key in notice.keys:
-                holders = self._holders[delegation.namespace, key]
-                holders.unacknowledged -= 1
-                self._on_dropped(delegation, key, holders)
+            delegation.client.judge_recall(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
+            self._free_oldest_recall(delegation)
+
+    def _free_oldest_recall(self, delegation: Delegation) -> None:
+        """Takes the keys that the client of `delegation` was first asked to drop out of the table."""
+        for key in delegation.recalls.popleft().keys:
+            holders = self._holders[delegation.namespace, key]
+            holders.unacknowledged -= 1
+            self._on_dropped(delegation, key, holders)
 
     def end(self, delegation: Delegation, reason: str, now_ns: int) -> None:
         """Asks the client of `delegation` to drop all its copies of the shard, and gives it no more time. The copies
@@ -146,14 +170,33 @@ class CopyTable:
                 self.remove(delegation, now_ns)
 
     def remove(self, delegation: Delegation, now_ns: int) -> None:
-        """Forgets `delegation` with all its copies, which its client certainly serves no more. It may be repeated."""
+        """Forgets `delegation`, whose client certainly serves its copies no more, and queues those for `free_some`."""
         if delegation.client.delegations.pop(delegation.id, None) is not None:
             del self.delegations[delegation.client]
             delegation.is_ending = True
-            self.version += 1
-            self.acknowledge(delegation, delegation.recalls_sent, now_ns)
-            for key in list(delegation.keys):
-                self.drop(delegation, key)
+            if delegation.recalls:
+                delegation.client.judge_recall(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
+            if delegation.keys or delegation.recalls:
+                self.unfreed.append(delegation)
+                self._wake()
+
+    def free_some(self, budget: WorkBudget) -> None:
+        """Takes the copies of removed delegations out of the table until `budget` is spent."""
+        while self.unfreed and not budget.spent():
+            delegation = self.unfreed[0]
+            if delegation.recalls:
+                budget.charge(FREED_COPY_WORK_BYTES * len(delegation.recalls[0].keys))
+                self._free_oldest_recall(delegation)
+            elif delegation.keys:
+                keys = list(islice(delegation.keys, 256))
+                budget.charge(FREED_COPY_WORK_BYTES * len(keys))
+                for key in keys:
+                    self.drop(delegation, key)
+            else:
+                self.unfreed.popleft()
+                self.version += 1
+        if self.unfreed:
+            self._wake()
 
     def _start_cooldown(self, namespace: int, key: bytes, now_ns: int) -> None:
         """Starts a period in which no client may cache `key`. It is twice as long as the last one if that has only
@@ -180,5 +223,8 @@ class CopyTable:
         for delegation in list(self.delegations.values()):
             self.end(delegation, "unavailable", now_ns)
             self.remove(delegation, now_ns)
+        while self.unfreed:
+            delegation = self.unfreed.pop()
+            delegation.client.count(copies=-len(delegation.keys) - sum([len(each.keys) for each in delegation.recalls]))
         self._totals.cooldowns -= len(self._cooldowns)
         self._cooldowns.clear()

@@ -102,6 +102,7 @@ class CacheTotals(CacheUsage):
         self.cooldowns = 0
         """The keys of which the leaders remember a recent recall."""
         self.recalls = 0
+        self.recalls_in_tick = 0
         self.revocations = 0
         """How many delegations have run out while they had copies."""
         self.refusals: dict[str, int] = dict.fromkeys(RETRY_MS, 0)

@@ -78,7 +78,6 @@ class ClientCacheHub:
             for delegation in list(previous.delegations.values()):
                 self.leaders[delegation.shard].copies.remove(delegation, self._clock.monotonic_ns())
             client.penalty_until_ns = previous.penalty_until_ns
-            self._context.ready_queue.schedule_turn()
         clients_max = self._context.registry.metadata.settings.client_cache_clients_max
         if not client.may_connect(clients_max):
             self.totals.refusals["limit"] += 1
@@ -123,7 +122,7 @@ class ClientCacheHub:
             leader.fetch(delegation, key, now_ns)
         if update.release:
             leader.copies.remove(delegation, now_ns)
-        if update.release or update.acknowledged:
+        if update.acknowledged:
             self._context.ready_queue.schedule_turn()
 
     def end_all(self, client: CachingClient, reason: str) -> None:
@@ -196,6 +195,7 @@ class ClientCacheHub:
 
     def tick(self) -> None:
         """Runs the timers of the leaders whose keys clients cache, and forgets the leaders and clients that are gone."""
+        self.totals.recalls_in_tick = 0
         for leader in list(self.leaders.values()):
             if leader.is_current and not leader.is_unused:
                 leader.tick(self._clock.monotonic_ns())

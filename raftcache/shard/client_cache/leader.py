@@ -111,7 +111,7 @@ class CacheLeader:
         self._term = replica.raft.term
         self._context = context
         self._wake: Callable[[], None] = partial(wake, self)
-        self.copies = CopyTable(context.totals)
+        self.copies = CopyTable(context.totals, self._wake)
         self.slots = CachedSlots(self._machine.ownership, context.proposals, elected_ns)
         self.gate = RecallGate(context.env, context.pending, self._machine, self.copies, self.slots, self._wake)
         self._duration_ms = context.registry.metadata.settings.client_cache_delegation_ms
@@ -338,6 +338,7 @@ class CacheLeader:
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
+        self.copies.free_some(budget)
         if ready := self.gate.take_ready(now_ns):
             self.replica.writes.resume(ready)
             self._context.ready_queue.add(self.replica)
@@ -394,7 +395,7 @@ class CacheLeader:
     def _advance_transfer(self, start: Callable[[], None], now_ns: int) -> None:
         """Calls `start` once the clients have dropped their copies and the log says so, or that has taken too long."""
         waited_ns = now_ns - self._transfer_asked_ns
-        if self.copies.delegations and waited_ns < TRANSFER_WAIT_NS:
+        if (self.copies.delegations or self.copies.unfreed) and waited_ns < TRANSFER_WAIT_NS:
             return
         self._record_slots(set(self.copies.slots))
         if not self.slots.is_proposing or waited_ns >= 2 * TRANSFER_WAIT_NS:

@@ -1,9 +1,10 @@
 """What hostile or dead caching clients can take from other users, and from the node's event loop."""
 
+from raftcache.statemachine.operations import PutMany
 from raftcache.v1.cache_pb2 import CacheRequest
 from tests.framework.auth import AuthBench
-from tests.framework.nodes.caching_client import SteppedCachingClient, configure
-from tests.framework.nodes.cluster import InProcessCluster
+from tests.framework.nodes.caching_client import MISS, SteppedCachingClient, configure
+from tests.framework.nodes.cluster import SHARD, InProcessCluster
 
 
 def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
@@ -27,3 +28,17 @@ def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
     configure(node, client_cache_copies_max=40)
     SteppedCachingClient(node).request(*[CacheRequest(delegation=1, shard=1, dropped=[b"k"], fetch=[b"k"])] * 50)
     assert 10 == node.engine.client_caches.totals.fetches
+
+
+def test_a_write_of_very_many_copies_ends_their_delegations_and_they_are_freed_in_steps() -> None:
+    node, keys = InProcessCluster(1).lead(), [b"{t}%d" % number for number in range(1000)]
+    clients, totals = [SteppedCachingClient(node).hold(*keys) for _ in range(10)], node.engine.client_caches.totals
+    write = node.nodes.ask(node, PutMany(keys, keys), shard=SHARD)
+    for each in clients:
+        each.receive()
+        each.request(*[request for request in each.protocol.take_requests() if request.release])
+    assert ({MISS}, [], 8190) == ({each.read(keys[-1]) for each in clients}, write.replies, totals.recalls)
+    node.engine.turn()
+    assert 5000 <= totals.copies < 10_000
+    node.nodes.run()
+    assert (0, 1000) == (totals.copies, write.result.count)
