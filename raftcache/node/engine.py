@@ -254,6 +254,7 @@ class Engine:
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
+        serve(rpcs.SUSPEND_CACHING, self.client_caches.suspend_namespace)
         serve(rpcs.SHARD_CLOSED, self.splitter.on_closed_notice)
         serve_deferred(SPLIT_POINTS, self.split_points.on_points_request)
         serve(SLOT_SAMPLES, self.split_points.on_samples_request)

@@ -12,13 +12,13 @@ from typing import Final
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.catalog.shard_change import NewShard, Split
-from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, SUSPEND_CACHING
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
@@ -114,13 +114,32 @@ class NamespaceAdmin:
         """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until
         the nodes and shards know that, and returns a message for the operator.
 
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken.
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken; `Unavailable` if
+        a shard has no leader.
         """
+        before = await self._update(lambda old: old)
+        if before.with_replaced(name, replacement=replacement, old_name=old_name) is not before:
+            # Writers reach the replacement as soon as their node knows the new name, without passing any gate.
+            await self._recall_copies(before.named(name).number)
         listed = await self._update(lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name))
         kind = kind_of(listed.named(name).number)
         return await self._wait_until_propagated(
             listed, f"namespace {name} is {kind} now, and the earlier one is {old_name}"
         )
+
+    async def _recall_copies(self, number: int) -> None:
+        """Waits until no client has a key of the namespace with this number in its cache. None can get one for some
+        seconds afterwards. Raises: `Unavailable` if a shard's leader does not confirm that in time.
+        """
+        give_up_ns = self._node.clock.monotonic_ns() + PROPAGATION_TIMEOUT_NS
+        while not is_pinned(number):
+            responses = await self._peers.call_all(self._node.require_engine().metadata.nodes, SUSPEND_CACHING, number)
+            missing = self._shards().difference(*responses.values())
+            if not missing:
+                return
+            if self._node.clock.monotonic_ns() >= give_up_ns:
+                raise Unavailable(f"the leader of shard {min(missing)} does not respond; nothing was changed")
+            await asyncio.sleep(POLL_SECONDS)
 
     async def describe(self, name: str, visible: Callable[[str], bool] = lambda _: True) -> list[NamespaceInfo]:
         """Returns the settings and statistics of the namespace `name`. If that is empty, it returns those of all

@@ -9,7 +9,8 @@ Rules of this file:
   proposes nothing else until it has shrunk. So the overshoot is at most that slack plus the entries in flight;
 - lowering a share stalls no write: growth counts from the lowest usage since then, and the backlog goes in small
   entries;
-- victims that clients have in their caches are recalled and left for later, because all writes may wait for an `Evict`;
+- victims that clients have in their caches are recalled and left for later. If there are no others, writes go on, and
+  beyond the slack all copies of the namespace end. So it overshoots by the writes of at most one delegation;
 - nothing is proposed while the log has no free space.
 """
 
@@ -49,8 +50,6 @@ several victims.
 """
 BACKLOG_VICTIMS: Final = 128
 """The most victims in one `Evict` beyond those that make up for new growth. They take each replica a millisecond."""
-CACHED_VICTIMS_SKIPPED: Final = (64, 1024, 8192)
-"""How many further candidates each attempt looks at, to replace the victims that clients have in their caches."""
 LEARNED_PER_VICTIM: Final = 4
 """While an eviction order is still warming up, it yields one victim for this many keys that it has taken in. Writes
 wait for that only until the next tick, because the replica that it copies from may be slow or gone.
@@ -73,6 +72,8 @@ class EvictionProgress:
     """Whether the next `Evict` is due without waiting for a write or a tick: the last one did not cover the excess, or
     no writes are queued.
     """
+    awaits_caches: bool = False
+    """Whether clients had all of the last victims in their caches, so that nothing is tried before the next tick."""
     lacked_victims: bool = False
     """Whether the last `Evict` found fewer victims than it needed."""
 
@@ -167,7 +168,7 @@ class Evictor:
         progress.base_keys = max(share.keys_max, min(progress.base_keys, used.keys))
         progress.base_bytes = max(share.bytes_max, min(progress.base_bytes, used.record_bytes))
         if not (exhausted or namespaces.is_over_share(namespace)) or self._space.delete_refusal(replica):
-            progress.evict_again = progress.lacked_victims = False
+            progress.evict_again = progress.lacked_victims = progress.awaits_caches = False
             return False
         grown_keys, grown_bytes = used.keys - progress.base_keys, used.record_bytes - progress.base_bytes
         behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
@@ -175,6 +176,8 @@ class Evictor:
         excess = max(0, used.keys - capacity)
         rides = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
         due = at_once or (not progress.failed and (behind or progress.evict_again or rides))
+        if progress.awaits_caches and not at_once:
+            return False
         if progress.in_flight or not due:
             return behind
 
@@ -188,9 +191,12 @@ class Evictor:
         keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
         progress.evict_again = (len(keys) < excess or not replica.writes.has_queued) and not exhausted
         progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)
-        if keys and not (keys := self._without_cached(replica, table, namespace, keys, urgent=behind)):
-            progress.failed = True  # The next tick tries again.
-            return behind
+        if keys and not (keys := self._without_cached(replica, namespace, keys)):
+            if behind and progress.awaits_caches:
+                self._caches.suspend_namespace(namespace)
+            progress.awaits_caches = True
+            return False
+        progress.awaits_caches = False
         if keys or (knows_all and exhausted != (excess > 0)):
             progress.in_flight = True
             evict = Evict(progress.term, keys, namespace, table.revision)
@@ -199,23 +205,15 @@ class Evictor:
             self._ready_queue.next_turn[replica.replica_id] = replica
         return behind
 
-    def _without_cached(
-        self, replica: Replica, table: KeyTable, namespace: int, victims: list[bytes], *, urgent: bool
-    ) -> list[bytes]:
-        """Returns those of `victims` that no client has in its cache, and asks the clients to drop the others for a later
-        eviction. If none is left and the eviction is `urgent`, it returns the next keys in the eviction order instead.
+    def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
+        """Returns those of `victims` that no client has in its cache, and asks the clients to drop the others, so that
+        a later eviction can take them.
         """
         leader = self._caches.leader_of(replica)
         if leader is None:
             return victims
         leader.copies.recall(namespace, victims, self._clock.monotonic_ns())
-        free = [key for key in victims if not leader.gate.is_cached(namespace, key)]
-        for further in CACHED_VICTIMS_SKIPPED:
-            if free or not urgent:
-                break
-            candidates, _ = _choose_victims(table, namespace, len(victims) + further, urgent=False)
-            free = [key for key in candidates if not leader.gate.is_cached(namespace, key)]
-        return free[: len(victims)]
+        return [key for key in victims if not leader.gate.is_cached(namespace, key)]
 
     def _on_evicted(self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError) -> None:
         """Records that a proposed eviction has succeeded or failed, and schedules the replica again if more keys must

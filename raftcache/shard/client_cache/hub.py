@@ -14,10 +14,13 @@ from raftcache.shard.client_cache.delegations import CacheNotice, CachingClient,
 from raftcache.shard.client_cache.leader import CacheContext, CacheLeader
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.settings import MS
 from raftcache.time_budget import WorkBudget
 
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
+NAMESPACE_SUSPENSION_NS: Final[int] = 15_000 * MS
+"""How long a suspended namespace gets no copies. It outlasts the timeouts of a change of the cluster metadata."""
 FETCH_BYTES_PER_TURN: Final = 1 << 20
 """The work that all leaders may spend on copies in one event-loop iteration: 256 small keys, or one large value."""
 
@@ -53,6 +56,8 @@ class ClientCacheHub:
         self._lifecycle = lifecycle
         self._on_keys_read = on_keys_read
         self._budget = WorkBudget(self._clock, FETCH_BYTES_PER_TURN)
+        self._suspended_until_ns: dict[int, int] = {}
+        """Until when each of these namespaces gets no delegations on this node."""
         self._busy: dict[CacheLeader, None] = {}
         self._to_flush: dict[CachingClient, None] = {}
 
@@ -95,6 +100,8 @@ class ClientCacheHub:
         replica, now_ns = self._context.registry.local(delegation.shard), self._clock.monotonic_ns()
         if replica is None or replica.shard == CATALOG_SHARD or not (replica.is_clock_synced and replica.is_open):
             reason = "unavailable"
+        elif delegation.namespace in self._suspended_until_ns:
+            reason = "written"
         else:
             reason = (self.leader_of(replica) or self._add_leader(replica, now_ns)).admit(delegation, now_ns)
         if reason:
@@ -155,6 +162,21 @@ class ClientCacheHub:
             return False
         return (self.leader_of(replica) or self._add_leader(replica, now_ns)).suspend(now_ns)
 
+    def suspend_namespace(self, namespace: int) -> list[ShardId]:
+        """Asks all clients of this node to drop their cached keys of `namespace`, and lets them cache none for
+        `NAMESPACE_SUSPENSION_NS`. Returns the shards led here of which no client can have such keys any more.
+        """
+        now_ns, cached = self._clock.monotonic_ns(), set()
+        self._suspended_until_ns[namespace] = now_ns + NAMESPACE_SUSPENSION_NS
+        for shard, leader in self.leaders.items():
+            affected = [each for each in leader.copies.delegations.values() if each.namespace == namespace]
+            for delegation in affected:
+                leader.copies.end(delegation, "written", now_ns)
+            if affected or leader.slots.inherited:
+                cached.add(shard)
+        replicas = self._context.registry.replicas.values()
+        return [replica.shard for replica in replicas if replica.is_clock_synced and replica.shard not in cached]
+
     def prepare_transfer(self, replica: Replica, start: Callable[[], None]) -> None:
         """Calls `start`, which should transfer the leadership of `replica`: at once if no client caches its keys, and
         otherwise when they have dropped them, or after half a second. It is not called if the leadership is lost first.
@@ -195,10 +217,11 @@ class ClientCacheHub:
 
     def tick(self) -> None:
         """Runs the timers of the leaders whose keys clients cache, and forgets the leaders and clients that are gone."""
-        self.totals.recalls_in_tick = 0
+        now_ns, self.totals.recalls_in_tick = self._clock.monotonic_ns(), 0
+        self._suspended_until_ns = {each: until for each, until in self._suspended_until_ns.items() if until > now_ns}
         for leader in list(self.leaders.values()):
             if leader.is_current and not leader.is_unused:
-                leader.tick(self._clock.monotonic_ns())
+                leader.tick(now_ns)
             else:
                 self._remove_leader(leader)
         for token in [token for token, each in self.clients.items() if not (each.is_connected or each.delegations)]:

@@ -434,3 +434,8 @@ class ShardClosedNotice(Struct):
 
 SHARD_CLOSED: Final = Rpc(100, ShardClosedNotice, None, timeout_ms=1000)
 """Tells a node to route the slots of a closed shard to its children, before the catalog has recorded the split."""
+
+# --- The client cache -------------------------------------------------------------------------------------------------
+
+SUSPEND_CACHING: Final = Rpc(110, int, list[ShardId], timeout_ms=1000)
+"""Makes a node's clients drop their cached keys of a namespace, and returns the shards led there that have none left."""

@@ -1,5 +1,7 @@
 """Redis commands, TTLs, eviction, namespaces, splits and access control, each beside a caching client."""
 
+import asyncio
+
 import pytest
 
 from raftcache.catalog.jobs import JobState
@@ -127,8 +129,8 @@ def test_a_key_that_is_read_from_a_copy_is_not_evicted_and_another_is_recalled(n
     assert (is_read, is_read) == (is_stored, client.read(b"k") != MISS)
 
 
-def test_eviction_passes_over_the_copies_of_a_stopped_client(node: InProcessNode) -> None:
-    """The client has more of the oldest keys than one eviction may name, and no write waits for it."""
+def test_eviction_stalls_no_write_for_the_copies_of_a_stopped_client(node: InProcessNode) -> None:
+    """The client has more of the oldest keys than one eviction may name."""
     namespace, nodes = create(node, "lru", keys_max=2100, eviction=Eviction.LRU), node.nodes
     keys = [b"%d" % number for number in range(2100 + SLACK_KEYS + 2000)]
     nodes.ask(node, PutMany(keys[:2100], keys[:2100], 0, namespace), shard=SHARD)
@@ -138,6 +140,7 @@ def test_eviction_passes_over_the_copies_of_a_stopped_client(node: InProcessNode
         nodes.tick()
         assert write.replies
     assert b"0" == client.read(b"0") == nodes.ask(node, Get(b"0", namespace)).result.entry.value
+    assert "written" == SteppedCachingClient(node, "lru").refusal_of(b"else the next victims could be cached too")
     nodes.until(lambda: node.replica().machine.keys_in(namespace) == 2100, "the namespace to fit")
 
 
@@ -147,8 +150,16 @@ def test_renaming_a_namespace_ends_its_copies_and_creating_one_ends_none(node: I
     node.nodes.ask(node, Put(b"k", b"new", namespace=create(node, "next")))
     client.live(5)
     assert client.read(b"k") is None
-    administer(node.nodes, node.administration.namespaces.replace("ours", replacement="next", old_name="old"))
-    assert MISS == client.read(b"k")
+
+    async def read_when_the_name_changes() -> object:
+        task = asyncio.ensure_future(node.administration.namespaces.replace("ours", replacement="next", old_name="old"))
+        while "next" in node.engine.metadata.namespaces.by_name:  # noqa: ASYNC110 - the time is virtual
+            await asyncio.sleep(0.01)
+        found = client.read(b"k")
+        await task
+        return found
+
+    assert MISS == administer(node.nodes, read_when_the_name_changes())
     client.live(11)
     assert b"new" == client.hold(b"k").read(b"k")
 
