@@ -2,7 +2,7 @@
 
 Rules of the file: plain JSON lines, one object for each operation, in any order; the schema is in `jepsen-style/README.md`
 ("History format"), so that another checker can judge the same file. All times come from one monotonic clock of one
-process: an operation starts before its first byte is sent and ends after its last byte has come in.
+machine: an operation starts before its first byte is sent and ends after its last byte has come in.
 
 - `ok`: the answer came; `result` says what it was. A refused condition (a CAS that did not swap) is an answer, too.
 - `fail`: it certainly had no effect and never will. It says nothing about the state.

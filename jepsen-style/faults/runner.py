@@ -209,8 +209,8 @@ class Run:
         """Runs the clients and the nemeses for the plan's duration."""
         plan, loop = self.plan, asyncio.get_running_loop()
         await self.workload.prepare(self._client("prepare"))
-        until = loop.time() + plan.seconds
-        async with asyncio.TaskGroup() as tasks:
+        async with self.workload.background(self._context, self.recorder), asyncio.TaskGroup() as tasks:
+            until = loop.time() + plan.seconds
             display = tasks.create_task(self._display(until), name="display")
             for number in range(CLIENTS):
                 tasks.create_task(self._work(self._client(str(number))), name=f"client {number}")

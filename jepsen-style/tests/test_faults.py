@@ -68,6 +68,7 @@ def test_every_workload_has_its_name() -> None:
         "set",
         "stale",
         "sessions",
+        "client-cache",
         "ttl",
         "watch",
         "lease",

@@ -22,6 +22,7 @@ SEED = 20_261_123
         ("append", "kill-all", "grpcio"),
         ("counter", "lost-replies", "http2"),
         ("sessions", "partition-leader", "grpcio"),
+        pytest.param("client-cache", "pause-leader", "http2", marks=pytest.mark.long),
         pytest.param("set", "partition-in", "http2", marks=pytest.mark.long),
         pytest.param("stale", "pause-leader", "grpcio", marks=pytest.mark.long),
         pytest.param("bank", "failpoint", "http2", marks=pytest.mark.long),

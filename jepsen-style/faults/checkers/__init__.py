@@ -12,6 +12,7 @@
 - `bank`: transfers keep the total.
 - `sessions`: a retried write takes effect once.
 - `stale`: stale reads return past states and never go back.
+- `client_cache`: a run with caching clients had enough hits and recalls.
 - `expiry`: keys expire on time.
 - `eviction`: evicted values never come back, and the limit holds.
 - `leases`: leases and locks keep their guarantees.

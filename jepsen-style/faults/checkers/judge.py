@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
 
 from faults.checkers.bank import check_bank
+from faults.checkers.client_cache import check_cache_use
 from faults.checkers.collections.hashes import check_hashes
 from faults.checkers.collections.queues import check_queues
 from faults.checkers.collections.replies import check_replies
@@ -67,6 +68,8 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
         verdicts.append(check_stale_reads(history))
     if any(op.extra.get("seq") is not None for op in history):
         verdicts.append(check_sessions(history))
+    if any("cache" in op.extra for op in history):
+        verdicts.append(check_cache_use(history))
     return verdicts
 
 

@@ -84,11 +84,14 @@ def events_of(run: RunFacts) -> list[NemesisEvent]:
 
 
 def shards_of(history: Sequence[Op]) -> dict[str, list[Op]]:
-    """The operations on each shard. One that was not answered belongs to the shard of its key."""
+    """The operations on each shard. One that was not answered belongs to the shard of its key. A read from a
+    client's cache belongs to none.
+    """
     known = {op.key: str(op.extra["shard"]) for op in history if op.extra.get("shard") is not None}
     shards: dict[str, list[Op]] = {}
     for op in history:
-        shards.setdefault(known.get(op.key, "all") if known else "all", []).append(op)
+        if op.extra.get("cache") != "hit":
+            shards.setdefault(known.get(op.key, "all") if known else "all", []).append(op)
     if len(shards) > 1:
         # Keys that were never answered: nobody knows where they would have been.
         shards.pop("all", None)

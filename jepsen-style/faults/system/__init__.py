@@ -4,6 +4,8 @@
 - `processes`: starts, kills, pauses and controls the process of one node.
 - `launch`: the entry point of a node process, which installs the hooks for faults.
 - `failpoints`: named steps at which a node can be made to crash.
+- `readers`: processes that read through a client cache, each behind proxies of its own.
+- `reader_main`: the program that they run.
 - `network`: all links of a cluster, and partitions of them.
 - `proxy`: the TCP proxy of one link.
 - `disks`: file systems on loop devices, which can lose power, fail or fill up.

@@ -3,6 +3,7 @@
 - `workload`: the base class, and helpers for sessions and retries.
 - `judging`: the checkers for each type of object.
 - `registers`: reads, writes and compare-and-swaps, also with sessions and stale reads.
+- `client_cache`: registers that clients read from their own caches.
 - `numbers`: counters.
 - `lists`: lists that grow by compare-and-swap.
 - `redis_lists`: lists that grow through the Redis port.
@@ -16,6 +17,7 @@
 """
 
 from faults.workloads.bank import Bank
+from faults.workloads.client_cache import CachedRegisters
 from faults.workloads.evicting import Evicting
 from faults.workloads.expiring import Expiring
 from faults.workloads.leases import Leases, Locks
@@ -36,6 +38,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "set": Sets,
     "stale": StaleReads,
     "sessions": Sessions,
+    "client-cache": CachedRegisters,
     "evict": Evicting,
     "ttl": Expiring,
     "watch": Watching,

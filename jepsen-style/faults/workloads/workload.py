@@ -3,11 +3,13 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from random import Random
 
 from faults.checkers import Verdict
-from faults.clients import Client, Outcome, Stamp
+from faults.clients import Client, Outcome, Recorder, Stamp
+from faults.context import NemesisContext
 from faults.history import Op
 from raftcache.v1 import kv_pb2
 
@@ -57,6 +59,10 @@ class Workload(ABC):
     async def prepare(self, client: Client) -> None:
         """Sets up the workload's data before the first fault."""
         return
+
+    def background(self, context: NemesisContext, recorder: Recorder) -> AbstractAsyncContextManager[None]:
+        """Returns a context manager that runs the workload's own processes and tasks for as long as the clients work."""
+        return nullcontext()
 
     async def finish(self, client: Client) -> None:
         """Reads every object. Raises: `TimeoutError` where one cannot be read."""

@@ -40,11 +40,12 @@ from faults.history import Op
 
 def check_witness(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
     """Checks that the order of the revisions in the responses explains all results and agrees with real time. Sets are
-    skipped.
+    skipped, and so are the reads of caching clients, which claim no revision.
     """
     judged, left_out = 0, 0
     undecided = ""
-    for key, ops in by_key(merge_attempts([op for op in history if op.op != "stale_read"])).items():
+    claiming = [op for op in history if op.op != "stale_read" and "cache" not in op.extra]
+    for key, ops in by_key(merge_attempts(claiming)).items():
         model = model_for(ops)
         if model is None:
             left_out += 1
