@@ -60,6 +60,7 @@ class CachingReader:
                 stderr=log,
                 env=os.environ | {"PYTHONPATH": f"{PACKAGE_ROOT}{os.pathsep}{PROJECT_ROOT}"},
             )
+        assert process.stdin is not None
         assert process.stdout is not None
         recalls, self.is_slow = 0, False
         try:
@@ -76,6 +77,9 @@ class CachingReader:
         finally:
             self.send_signal(signal.SIGKILL)
             await process.wait()
+            process.stdin.close()
+            with contextlib.suppress(OSError):
+                await process.stdin.wait_closed()
 
     async def link_new_nodes(self, tasks: asyncio.TaskGroup) -> None:
         """Gives the reader a proxy for each node that it has none for. The proxies dial in `tasks`."""

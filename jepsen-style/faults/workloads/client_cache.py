@@ -166,6 +166,8 @@ class CachedRegisters(Workload):
             case "reset":
                 for link in links:
                     link.reset()
+            case _:
+                raise ValueError(f"unknown fault {fault!r}")
         await asyncio.sleep(self.random.uniform(*FAULT_SECONDS))
         reader.send_signal(signal.SIGCONT)
         for link in links:
