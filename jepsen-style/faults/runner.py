@@ -53,6 +53,8 @@ run.
 """
 REST_SECONDS = (0.3, 2.0)
 """The range of the pause between healing one fault and injecting the next."""
+ROUNDS_MAX = 6
+"""How many times its planned duration a run may last, if the faults leave its workload too little to judge."""
 CATCH_UP_SECONDS = 30.0
 HISTORY, FACTS = "history.jsonl", "run.json"
 KILLED = -9
@@ -206,21 +208,24 @@ class Run:
         ]
 
     async def _run_load_and_faults(self) -> None:
-        """Runs the clients and the nemeses for the plan's duration."""
+        """Runs the clients and the nemeses for the plan's duration, and again if the workload has done too little."""
         plan, loop = self.plan, asyncio.get_running_loop()
         await self.workload.prepare(self._client("prepare"))
         async with self.workload.background(self._context, self.recorder), asyncio.TaskGroup() as tasks:
-            until = loop.time() + plan.seconds
-            display = tasks.create_task(self._display(until), name="display")
             for number in range(CLIENTS):
                 tasks.create_task(self._work(self._client(str(number))), name=f"client {number}")
             tasks.create_task(self._write_ballast(self._client("ballast")), name="ballast")
-            async with asyncio.TaskGroup() as nemeses:
-                for choices in self._choices():
-                    nemeses.create_task(self._inject_faults(choices, until), name="nemesis")
-                await asyncio.sleep(plan.seconds)
+            for _ in range(ROUNDS_MAX):
+                until = loop.time() + plan.seconds
+                display = tasks.create_task(self._display(until), name="display")
+                async with asyncio.TaskGroup() as nemeses:
+                    for choices in self._choices():
+                        nemeses.create_task(self._inject_faults(choices, until), name="nemesis")
+                    await asyncio.sleep(plan.seconds)
+                display.cancel()
+                if self._context.problems or self.workload.has_enough(self.recorder.ops):
+                    break
             self._running = False
-            display.cancel()
 
     def _choices(self) -> list[list[Nemesis]]:
         """Returns, for each nemesis task, the nemeses that it draws from. A chaos run has one task for each group."""

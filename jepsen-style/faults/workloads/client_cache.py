@@ -96,6 +96,9 @@ class CachedRegisters(Workload):
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return [*judging.registers(history), check_cache_use(history)]
 
+    def has_enough(self, history: Sequence[Op]) -> bool:
+        return check_cache_use(history).ok
+
     def count(self, history: Sequence[Op]) -> Mapping[str, int]:
         hits, recalls = count_cache_use(history)
         return {"cache hits": hits, "cache recalls": recalls}
@@ -104,9 +107,12 @@ class CachedRegisters(Workload):
 
     @asynccontextmanager
     async def background(self, context: NemesisContext, recorder: Recorder) -> AsyncIterator[None]:
+        is_started = False  # Hits from before the first write prove nothing, and must not count.
+
         def record(read: Op) -> None:
-            # The reads of one process overlap, so each counts as a client of its own.
-            recorder.add(replace(read, client=recorder.new_client()), "")
+            if is_started:
+                # The reads of one process overlap, so each counts as a client of its own.
+                recorder.add(replace(read, client=recorder.new_client()), "")
 
         readers = [CachingReader(f"reader{n + 1}", context.cluster, self.random, record) for n in range(READERS)]
         self._readers = readers
@@ -117,6 +123,7 @@ class CachedRegisters(Workload):
                 if not await became_true(lambda: all(reader.has_read for reader in readers), START_SECONDS):
                     context.problems.append("a caching client could not read before the first fault")
                 self._write_at.clear()  # Their writes are overdue, and would all come at once.
+                is_started = True
                 running.append(tasks.create_task(self._inject_faults(context), name="faults of caching clients"))
                 yield
             finally:

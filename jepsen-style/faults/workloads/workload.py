@@ -52,6 +52,10 @@ class Workload(ABC):
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         """Returns the verdicts of all checkers that apply to this workload."""
 
+    def has_enough(self, history: Sequence[Op]) -> bool:
+        """Returns whether `history` has enough operations to be judged. If not, the clients and the faults go on."""
+        return True
+
     def count(self, history: Sequence[Op]) -> Mapping[str, int]:
         """Returns the figures that this workload measures, by name. The report and the summary show them."""
         return {}
