@@ -1,5 +1,6 @@
 """Support for the tests of the Python client.
 
+- `cache_model`: a model of the client cache's protocol, and a search through all its schedules.
 - `refresh_main`: a program that forks and exits during background refreshes of `@cached`.
 - `scripted_driver`: runs the client's flows against scripted responses, without a network.
 - `transport_calls`: builds single calls for a transport, and classifies their failures.
