@@ -3,6 +3,7 @@
 - `access_control`: what signed-in clients cost, and how fast many of them sign in.
 - `background_refresh`: how many waits `@cached(refresh="background")` saves, and how many runs it adds.
 - `capacity`: the costs from which a cluster is sized.
+- `client_cache`: how fast reads from a client's own memory are, and what writers pay.
 - `cores`: the gain from several node processes on each host.
 - `eviction`: the throughput of a full cache.
 - `hit_ratios`: the hit ratios of the eviction policies.

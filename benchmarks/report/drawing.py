@@ -36,6 +36,14 @@ class Chart:
     """Whether each point shows its value and has a tick of its own. Such a chart has one line, and no legend."""
 
 
+@dataclass(frozen=True)
+class NamedTicksChart(Chart):
+    """A line chart whose horizontal axis shows texts in place of numbers."""
+
+    x_ticks: Sequence[tuple[float, str]] = ()
+    """The position and the text of each tick."""
+
+
 def write_svg(charts: Sequence[Chart], path: Path) -> None:
     """Draws charts side by side into an SVG file, whose description holds their data.
 
@@ -61,6 +69,10 @@ def write_svg(charts: Sequence[Chart], path: Path) -> None:
                     axes.annotate(
                         f"{y:g}", (x, y), xytext=(0, 7), textcoords="offset points", ha="center", bbox=LABEL_BOX
                     )
+        if isinstance(chart, NamedTicksChart):
+            axes.set_xticks(*zip(*chart.x_ticks, strict=True))
+            axes.set_xticks([], minor=True)
+            axes.yaxis.set_major_formatter("{x:,.0f}")
         if not chart.log_y:
             axes.set_ylim(0, 1.2 * max((y for line in chart.lines for _, y in line.points), default=1))
         if not chart.labelled:
