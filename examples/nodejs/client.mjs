@@ -2,15 +2,18 @@
 //
 //   node client.mjs [--address HOST:PORT[,HOST:PORT...]] put KEY VALUE
 //   node client.mjs get KEY
+//   node client.mjs cached < KEYS
 //   node client.mjs pipeline COUNT
 //   node client.mjs --load [--prefix PREFIX] [--first N] [--count N] [--outstanding N]
 //
 // It signs in with RAFTCACHE_TOKEN, or RAFTCACHE_USER and RAFTCACHE_PASSWORD. RAFTCACHE_CA switches TLS on.
 // Prints one JSON object a line. Exit code 0: it worked; 1: the cluster refused, with the facts on standard error.
 
+import { createInterface } from "node:readline";
 import { parseArgs } from "node:util";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { CachingReader } from "./cache.mjs";
 import { describe } from "./errors.mjs";
 import { call, connect } from "./kv.mjs";
 
@@ -31,6 +34,20 @@ async function get(client, key) {
       ? { key, value: text(entry.value), version: entry.version, revision: entry.mod_revision, shard: header.shard }
       : { key, value: null, shard: header.shard },
   );
+}
+
+/** Reads the key on each line of the standard input through a client cache. */
+async function cached(address) {
+  const reader = new CachingReader(address);
+  try {
+    for await (const key of createInterface({ input: process.stdin })) {
+      const { entry, hit } = await reader.get(key);
+      print({ key, value: entry ? text(entry.value ?? "") : null, hit });
+    }
+  } finally {
+    reader.close();
+    process.stdin.destroy();
+  }
 }
 
 /** Sends `count` batches of a put and a get of one key on one stream, and prints what each get saw. */
@@ -100,7 +117,7 @@ async function load(clients, { prefix, first, count, outstanding }) {
   await Promise.all(Array.from({ length: outstanding }, (_, turn) => writer(turn)));
 }
 
-const USAGE = "usage: node client.mjs [--address HOST:PORT,...] (put KEY VALUE | get KEY | pipeline COUNT | --load)";
+const USAGE = "usage: node client.mjs [--address HOST:PORT,...] (put KEY VALUE | get KEY | cached | pipeline COUNT | --load)";
 
 function commandLine() {
   const description = {
@@ -141,6 +158,7 @@ async function main() {
       });
     } else if (command === "put" && args.length === 2) await put(clients[0], ...args);
     else if (command === "get" && args.length === 1) await get(clients[0], ...args);
+    else if (command === "cached" && args.length === 0) await cached(values.address.split(",")[0]);
     else if (command === "pipeline" && args.length === 1) await pipeline(clients[0], Number(args[0]));
     else {
       process.stderr.write(`${USAGE}\n`);
