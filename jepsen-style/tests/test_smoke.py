@@ -103,3 +103,13 @@ def test_jobs_finish_amid_faults(tmp_path: Path, nemesis: str, done: str) -> Non
     facts = run(Plan("sessions", nemesis, SEED, SECONDS, tmp_path / "run"), lambda text: None)
     assert "ok" == outcome(facts).kind, outcome(facts).reason
     assert facts.counts[done] > 0
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+@pytest.mark.parametrize("bug", ["recall_not_awaited", "disconnect_frees_copies"])
+def test_stale_cache_hits_are_caught(tmp_path: Path, bug: str) -> None:
+    """If writes do not wait for caching clients, the counterexample has a read from a cache."""
+    facts = run(Plan("client-cache", "none", SEED, 4 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
+    (verdict,) = [each for each in facts.verdicts if each.checker == "register"]
+    assert "hit" in [op.extra.get("cache") for op in verdict.counterexample], verdict.reason
