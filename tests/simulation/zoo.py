@@ -793,9 +793,9 @@ def follower_reads_by_log_time(patch: Patches) -> None:
 
 @_bug("a keep-alive is acknowledged, and not stored", "etcd: keep-alives live in the leader's memory")
 def keep_alive_not_stored(patch: Patches) -> None:
-    def retime(self: KeyTable, key: bytes, namespace: int, lifetime: Lifetime) -> None:
+    def retime(self: KeyTable, key: bytes, namespace: int, lifetime: Lifetime, *kind: object) -> None:
         if namespace != LEASES:
-            original(self, key, namespace, lifetime)
+            original(self, key, namespace, lifetime, *kind)
 
     original = patch.set(KeyTable, "set_lifetime", retime)
 

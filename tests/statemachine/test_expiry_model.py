@@ -150,7 +150,7 @@ class Expiring(RuleBasedStateMachine):
 
     @rule(key=KEYS, ttl=GIVEN, inside=st.booleans())
     def touch(self, key: bytes, ttl: Ttl, inside: bool) -> None:
-        revision = self.shard.machine.revision
+        revision = self.shard.machine.revision + (key in self.model and ttl[1] is not TtlKind.KEEP)
         assert WriteResult(revision, key in self.model) == self.do(Touch(key, **self.sent(ttl)), inside)
         if key in self.model:
             self.set_lifetime(key, ttl)

@@ -130,7 +130,7 @@ class WatchHistory:
 
     def page(self, after: int, *, through_max: int = 0, pages: int = 1) -> HistoryPage:
         """Returns the changes after the revision `after`, in whole revisions, up to about `pages` times `PAGE_BYTES`.
-        If `through_max` is given, it stops at that revision. Changes of only a TTL, and those of internal namespaces,
+        If `through_max` is given, it stops at that revision. Renewals of TTLs, and changes in internal namespaces,
         are left out.
         """
         assert after >= self.floor, f"changes after {after} are asked for, and those up to {self.floor} are gone"

@@ -32,7 +32,7 @@ class WatchFilter:
     hi: bytes | None
     namespace: int = DEFAULT_NAMESPACE
     kinds: tuple[ChangeKind, ...] = ()
-    """The kinds of change to report; empty means all kinds."""
+    """The kinds of change to report; empty means all but `ChangeKind.TOUCHED`."""
     with_previous: bool = False
     """Whether each event includes the key's previous entry."""
     all_namespaces: bool = False
@@ -60,7 +60,7 @@ class WatchFilter:
             and self.lo <= change.key
             and (self.hi is None or change.key < self.hi)
             and (self.within is None or self.within.contains(change.key))
-            and (not self.kinds or change.kind in self.kinds)
+            and (change.kind in self.kinds if self.kinds else change.kind is not ChangeKind.TOUCHED)
         )
 
 

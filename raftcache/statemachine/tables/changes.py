@@ -43,7 +43,9 @@ class ChangeKind(IntEnum):
     """The key's TTL or lease ran out. A put that finds an expired key reports this first, at the put's revision."""
     EVICTED = 4
     TTL_CHANGED = 5
-    """The key got another TTL or lease. This takes no new revision, so the change carries the shard's latest one."""
+    """A sliding TTL or a lease was renewed. This takes no new revision, so the change carries the shard's latest one."""
+    TOUCHED = 6
+    """A client set or removed the key's TTL. This takes a revision of the shard, and leaves those of the key alone."""
 
 
 @dataclass(slots=True)

@@ -596,8 +596,11 @@ class KeyTable:
                 kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
             )
 
-    def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
+    def set_lifetime(
+        self, key: bytes, namespace: int, lifetime: Lifetime, kind: ChangeKind = ChangeKind.TTL_CHANGED
+    ) -> None:
         """Gives an existing key another TTL or lease, without changing its value and version or the shard's revision.
+        `kind` tells subscribers why.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -612,7 +615,7 @@ class KeyTable:
             after_head += encode_long_key(entry.key)
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
         record = seal(record_key, head + after_head + (entry.root or entry.value))
-        self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_in(namespace, key), old, record)
+        self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def _verified_record(self, record_key: bytes) -> bytes | None:
         """Returns the current record under `record_key`, or None, and verifies its checksum unless it was written

@@ -21,6 +21,7 @@ from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.splices import apply_splices
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetime_after_use
 from raftcache.statemachine.tables import leases
+from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.pages import PageUpdate, apply_page_updates
 
@@ -40,6 +41,8 @@ class WriteSet:
         """The new value of each written key, in the order of the operations. None means that the key is deleted."""
         self.collections: set[bytes] | None = None
         """The keys in `writes` whose new values are the roots of collections, or None if there are none."""
+        self.touches = False
+        """Whether the command sets or removes the TTL of a key. It then takes a revision, so that watches can report it."""
         self._page_updates: list[PageUpdate] = []
         self._lifetimes: dict[bytes, Lifetime] = {}
         """The new lifetime of each key that is written, or that only gets another TTL."""
@@ -55,9 +58,9 @@ class WriteSet:
     @property
     def revision_after(self) -> Revision:
         """The shard's revision (its counter of writes) once this command is committed: one more than before if it
-        writes any key.
+        writes or touches any key.
         """
-        return self.revision if self.writes else Revision(self.revision - 1)
+        return self.revision if self.writes or self.touches else Revision(self.revision - 1)
 
     def get(self, key: bytes) -> KeyEntry | None:
         """Returns the key's entry with this command's earlier writes applied, or None if the key is absent or expired.
@@ -212,9 +215,12 @@ class WriteSet:
             )
             if self._page_updates:
                 apply_page_updates(self._keys, self._page_updates)
+        elif self.touches:
+            self._keys.next_revision()
         for key, lifetime in lifetimes.items():
             if key not in writes:
-                self._keys.set_lifetime(key, self._namespace, lifetime)
+                kind = ChangeKind.TOUCHED if self.touches else ChangeKind.TTL_CHANGED
+                self._keys.set_lifetime(key, self._namespace, lifetime, kind)
         if self._fence is not None:
             leases.raise_fence(self._keys, *self._fence)
 

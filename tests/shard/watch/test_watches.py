@@ -272,7 +272,7 @@ def test_progress_marks_pass_what_is_not_shown() -> None:
     stream.ask(progress=True)
     nodes.tick(6)
     assert [] == stream.events()
-    assert [1, 2, 2, 2] == [WatchPosition.decode(each.position).spans[0][2] for each in stream.read()]
+    assert [1, 3, 3, 3] == [WatchPosition.decode(each.position).spans[0][2] for each in stream.read()]
 
 
 def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:

@@ -298,7 +298,7 @@ class InvariantChecker:
     def _on_changes(self, shard: ShardId, index: Index, changes: ChangeList) -> None:
         found: dict[tuple[ShardId, int], list[Change]] = {}
         for change in changes:
-            if change.kind is not ChangeKind.TTL_CHANGED and not change.namespace:
+            if change.kind not in (ChangeKind.TTL_CHANGED, ChangeKind.TOUCHED) and not change.namespace:
                 found.setdefault((shard, change.revision), []).append(change)
         self.changes |= found
 

@@ -20,6 +20,7 @@ _RETURN_ENTRY: Final = 0x01
 @dataclass(slots=True)
 class Touch(TimedWrite):
     """An operation that replaces a key's TTL. Value, version and revisions stay, so conditions on them still hold.
+    The shard's revision advances, unless the operation only renews a sliding TTL.
 
     Result: a `WriteResult`, which `succeeded` if the key exists. With `return_entry`, `previous` is the key before the
     change.
@@ -61,6 +62,7 @@ class Touch(TimedWrite):
         entry = state.get(self.key)
         if entry is not None:
             state.set_lifetime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
+            state.touches = state.touches or self.ttl_kind is not TtlKind.KEEP
         return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
 
     def encode(self, writer: FieldWriter) -> None:
