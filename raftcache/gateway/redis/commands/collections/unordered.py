@@ -65,13 +65,15 @@ def remove_named(view: SlotView, arguments: list[bytes], elements: FieldMap | So
 
 def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, show: ValueFormat | None) -> Steps:
     """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match.
-    Unless `show` is None, each field is followed by its value as `show` formats it.
+    Unless `show` is None or NOVALUES is given, each field is followed by its value as `show` formats it.
     """
     cursor = parse_cursor(arguments[2])
     fields = FieldMap(view.collection(arguments[1], value_type, counted=True))
     if not fields.length():
         return [b"0", []]
-    count, pattern = _scan_options(arguments[3:])
+    count, pattern, no_values = _scan_options(arguments[3:])
+    if no_values and value_type is not ValueType.HASH:
+        raise CommandError("ERR NOVALUES option can only be used in HSCAN")
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
     whole = _all_in_order(fields)
     while True:
@@ -81,7 +83,7 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
             if pattern is None or (
                 pattern.matches(name) if len(name) <= STEP_BYTES else (yield from _matches_long(pattern, name))
             ):
-                reply.add([name] if show is None else [name, show(values[at])])
+                reply.add([name] if show is None or no_values else [name, show(values[at])])
             if len(name) > 256 or at % 32 == 31:
                 yield
         count -= len(names)
@@ -130,17 +132,19 @@ def are_integers(members: list[bytes]) -> bool:
     return True
 
 
-def _scan_options(words: list[bytes]) -> tuple[int, GlobPattern | None]:
-    """Parses the options COUNT and MATCH of HSCAN, SSCAN or ZSCAN. The pattern is None if everything matches."""
-    count, glob = 10, b"*"
-    for at in range(0, len(words), 2):
-        if at + 1 == len(words) or keyword(words[at]) not in (b"COUNT", b"MATCH"):
+def _scan_options(words: list[bytes]) -> tuple[int, GlobPattern | None, bool]:
+    """Parses the options COUNT, MATCH and NOVALUES of HSCAN, SSCAN or ZSCAN. The pattern is None if everything matches."""
+    count, glob, no_values, rest = 10, b"*", False, iter(words)
+    for option in map(keyword, rest):
+        if option == b"NOVALUES":
+            no_values = True
+        elif option not in (b"COUNT", b"MATCH") or (value := next(rest, None)) is None:
             raise CommandError(SYNTAX_ERROR)
-        if keyword(words[at]) == b"MATCH":
-            glob = words[at + 1]
-        elif (count := parse_integer(words[at + 1])) < 1:
+        elif option == b"MATCH":
+            glob = value
+        elif (count := parse_integer(value)) < 1:
             raise CommandError(SYNTAX_ERROR)
-    return count, None if glob == b"*" else GlobPattern(glob)
+    return count, None if glob == b"*" else GlobPattern(glob), no_values
 
 
 def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bool]:

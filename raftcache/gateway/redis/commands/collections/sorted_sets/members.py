@@ -15,9 +15,16 @@ from raftcache.gateway.redis.commands.collections.unordered import (
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import ONE_KEY, RedisCommand, SteppedReply, Steps, in_steps
+from raftcache.gateway.redis.execution.command_table import (
+    ONE_KEY,
+    RedisCommand,
+    SteppedReply,
+    Steps,
+    in_steps,
+    wrong_arity,
+)
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, format_double, keyword
+from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, format_double, keyword
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet, decode_score
 from raftcache.statemachine.model.results import ValueType
@@ -145,11 +152,20 @@ def _zmscore(view: SlotView, arguments: list[bytes]) -> Steps:
 
 def _zrank(view: SlotView, arguments: list[bytes]) -> object:
     """Runs ZRANK or ZREVRANK.
-    Returns a member's position from the lowest or the highest score, or nil if it is absent.
+    Returns a member's position from the lowest or the highest score, or nil if it is absent. With WITHSCORE it returns
+    the position and the score.
     """
+    if len(arguments) > 4:
+        raise wrong_arity(arguments[0].decode().lower())
+    with_score = len(arguments) == 4
+    if with_score and keyword(arguments[3]) != b"WITHSCORE":
+        raise CommandError(SYNTAX_ERROR)
     members = sorted_set_to_read(view, arguments[1])
     rank = members.rank(arguments[2])
-    return rank if rank is None or len(arguments[0]) == len(b"ZRANK") else members.length() - 1 - rank
+    if rank is None:
+        return NULL_ARRAY if with_score else None
+    position = rank if len(arguments[0]) == len(b"ZRANK") else members.length() - 1 - rank
+    return [position, members.score(arguments[2])] if with_score else position
 
 
 def _zrandmember(view: SlotView, arguments: list[bytes]) -> Steps:
@@ -190,8 +206,8 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("zcard", 2, "readonly fast", ONE_KEY, _zcard),
     RedisCommand("zscore", 3, "readonly fast", ONE_KEY, _zscore),
     RedisCommand("zmscore", -3, "readonly fast", ONE_KEY, in_steps(_zmscore), bulk=True),
-    RedisCommand("zrank", 3, "readonly fast", ONE_KEY, _zrank),
-    RedisCommand("zrevrank", 3, "readonly fast", ONE_KEY, _zrank),
+    RedisCommand("zrank", -3, "readonly fast", ONE_KEY, _zrank),
+    RedisCommand("zrevrank", -3, "readonly fast", ONE_KEY, _zrank),
     RedisCommand("zrandmember", -2, "readonly", ONE_KEY, in_steps(_zrandmember)),
     RedisCommand("zscan", -3, "readonly", ONE_KEY, in_steps(_zscan)),
 ]
