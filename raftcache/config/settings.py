@@ -779,6 +779,13 @@ class RedisSection:
         1 << 30,
         description="The memory limit of the Lua interpreter, including uncollected garbage.",
     )
+    tracking_bytes_max: int = _size(
+        64 << 20,
+        1 << 20,
+        1 << 30,
+        description="The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key "
+        "takes about 600 bytes. Beyond the limit, the least recently read keys are invalidated.",
+    )
     slowlog_threshold_us: int = _duration_us(
         100_000,
         0,

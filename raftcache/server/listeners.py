@@ -158,6 +158,7 @@ def build_listeners(
         script_cpu_ms=config.redis.script_cpu_ms,
         script_memory_bytes=config.redis.script_memory_bytes,
         slowlog_threshold_us=config.redis.slowlog_threshold_us,
+        tracking_bytes_max=config.redis.tracking_bytes_max,
         keyspace_events=config.redis.keyspace_events,
     )
     redis = RedisServer(gateway, node.relay, NamespaceUpdater(node), clients, settings, asyncio.get_running_loop())

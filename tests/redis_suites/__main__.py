@@ -132,7 +132,7 @@ def report(name: str, results: list[Result]) -> Counter[str]:
 
 
 def print_row(title: str, cells: tuple[str, ...] | list[int]) -> None:
-    print(f"{title:18}", *(f"{cell:>9}" for cell in cells), flush=True)
+    print(f"{title:22}", *(f"{cell:>9}" for cell in cells), flush=True)
 
 
 if __name__ == "__main__":

@@ -83,6 +83,10 @@ SUITES = {
     "redis-py-cluster": _redis_py(
         "tests", "commands lock scripting", "--redis-cluster-nodes=3", listener="redis_cluster"
     ),
+    "redis-py-cache": _redis_py("tests", "cache", "--protocol=3", "-k", "TestCache and not ReverseIndex"),
+    "redis-py-cluster-cache": _redis_py(
+        "tests", "cache", "--protocol=3", "--redis-cluster-nodes=3", "-k", "TestClusterCache", listener="redis_cluster"
+    ),
     "django": Suite(
         Sdist("django"), _pytest("-p", "for_django", "tests/cache/tests.py::RedisCacheTests"), ("tests/cache",)
     ),

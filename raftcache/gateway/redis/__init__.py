@@ -13,6 +13,7 @@ Imports point down this list:
 - `commands`: the Redis commands, one module per group.
 - `blocking`: makes commands such as BLPOP wait for their keys.
 - `dispatch`: takes a client's commands to the leaders of their slots, in order and at most once.
+- `tracking`: tells clients when the keys change that they have cached.
 - `state`: the state of one client, and what the clients of a node share, such as pub/sub.
 - `lua`: runs scripts in a child process.
 - `execution`: defines what a command is, and runs the commands of one slot atomically at its leader.

@@ -226,11 +226,15 @@ class RedisConnection(ClientSocket):
         releases = bool(client.withheld) and client.access.is_current()
         if releases:
             client.release_withheld()
+        if client.tracking is not None and not gone:
+            client.tracking.send_invalidations(now_ns)
+            gone = transport.is_closing()
         replies = client.take_replies(now_ns)
         self._turn_requested = False
         if releases or client.has_reply():
             self.request_turn()
         if gone and starved:
+            client.stop_tracking()
             if transport is None:
                 self._unregister()
             client.unsubscribe_all()

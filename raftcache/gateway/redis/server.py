@@ -26,7 +26,7 @@ from raftcache.gateway.redis.commands import (
 from raftcache.gateway.redis.commands.collections import hashes, lists, sets, sort, streams
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
-from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
+from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog, tracking
 from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -40,6 +40,7 @@ from raftcache.gateway.redis.lua.speculation import Speculator
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv, RedisSettings
 from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.relay import Relay
 
@@ -64,7 +65,9 @@ class RedisServer:
         env = RedisEnv(gateway, relay, limiter, settings, loop, self._on_turn)
         self.env: RedisEnv = env
         self.services: RedisServices = RedisServices(env, catalog)
-        self.dispatcher: Dispatcher = Dispatcher(self.services)
+        self.table: CommandTable = CommandTable()
+        """The commands of the standalone port, which are also those that leader calls and scripts can use."""
+        self.dispatcher: Dispatcher = Dispatcher(self.services, Tracker(self.services, self.table))
         self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)
         self._interpreter = LuaInterpreter(
@@ -77,8 +80,6 @@ class RedisServer:
             turn_ns=settings.turn_ns,
         )
         self._speculator = Speculator(self._interpreter, env.schedule)
-        self.table: CommandTable = CommandTable()
-        """The commands of the standalone port, which are also those that leader calls and scripts can use."""
         self.commands: list[RedisCommand[RedisClient]] = [
             *strings.COMMANDS,
             *bitmaps.COMMANDS,
@@ -102,6 +103,7 @@ class RedisServer:
             *config.COMMANDS,
             *general.COMMANDS,
             *slowlog.COMMANDS,
+            *tracking.COMMANDS,
             InfoCommand().command(),
             *pubsub.COMMANDS,
             *cluster.DISABLED,
@@ -148,9 +150,10 @@ class RedisServer:
         """Creates the state of a newly connected Redis client, with the next client id."""
         stats = self.env.stats
         stats.connections_total += 1
-        return RedisClient(
-            self.services, self.dispatcher, self.table, connection, stats.connections_total, self._blocked.start
-        )
+        # The id names the node, so that a REDIRECT which reaches another node is refused instead of finding a stranger.
+        # It stays below 2**53, the largest integer of JavaScript.
+        number = ((self.env.relay.node & 0xF_FFFF) << 32) + stats.connections_total
+        return RedisClient(self.services, self.dispatcher, self.table, connection, number, self._blocked.start)
 
     def _on_turn(self) -> None:
         """Does the Redis server's pending work of one event-loop iteration: it reads and answers connections, sends

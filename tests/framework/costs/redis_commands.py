@@ -207,6 +207,10 @@ TEMPLATES = {
     "client|kill": "[ADDR word]...",
     "client|unblock": "1 ERROR",
     "client|reply": "ON",
+    "client|tracking": "ON BCAST [PREFIX channel]...",
+    "client|caching": "YES",
+    "client|getredir": "",
+    "client|trackinginfo": "",
     "slowlog|get": "-1",
     "slowlog|len": "",
     "slowlog|reset": "",
@@ -401,6 +405,11 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     yield Load("PUBLISH: many subscribers", [[b"PUBLISH", channel, value]] * 3, listeners=crowd)
     yield Load("CLIENT LIST: many clients", [[b"CLIENT", b"LIST"]] * 3, listeners=crowd)
     yield Load("CLIENT KILL: many clients", [[b"CLIENT", b"KILL", b"TYPE", b"PUBSUB"]], listeners=crowd)
+    broadcasts = [[[b"HELLO", b"3"], [b"CLIENT", b"TRACKING", b"ON", b"BCAST"]]] * sizes.repeats
+    many_sets = command_of("mset", sizes, "different", sizes.arguments // 4)
+    yield Load("CLIENT TRACKING: many clients with BCAST", [many_sets], listeners=broadcasts)
+    many_gets = command_of("mget", sizes, "different", sizes.arguments // 4)
+    yield Load("CLIENT TRACKING: many keys", [[b"HELLO", b"3"], [b"CLIENT", b"TRACKING", b"ON"], many_gets, many_sets])
     channels = [command_of("subscribe", sizes, "different", sizes.arguments // 4)]
     yield Load("PUBSUB: many channels", [[b"PUBSUB", b"CHANNELS"]], listeners=[channels])
     users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]

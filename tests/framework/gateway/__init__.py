@@ -6,6 +6,7 @@
 - `grpc_server`: a real gRPC server over the fake node, on a loopback port.
 - `redis_servers`: Redis servers on an in-process cluster, in simulated time.
 - `split_servers`: those servers on a cluster whose shard tests split.
+- `tracking`: a client of those servers that has a client-side cache.
 - `blocked_clients`: blocks the clients of those servers, and checks what the nodes hold for them.
 - `redis_comparison`: the same commands to a real Redis and to such a server.
 """

@@ -213,6 +213,7 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
 
     def on_flushed(done: Callable[[object], None], reply: object) -> None:
         client.access.record_change(command.method, detail, reply)
+        client.tracker.maintain_feeds()
         done(reply)
 
     return DeferredReply(

@@ -1,4 +1,4 @@
-"""The names of the commands of Redis 7.0 that raftcache does not have.
+"""The names of the commands of Redis 7.4 that raftcache does not have.
 
 A script that calls one of them is refused as a whole. Any other unknown name is an error in Redis too, so the script's
 earlier writes stay.
@@ -13,4 +13,8 @@ pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown
 xclaim xgroup xpending xreadgroup
 """
 
-UNSUPPORTED: Final[frozenset[str]] = frozenset(_NAMES.split())
+_NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl waitaof"
+
+NEWER_THAN_7_0: Final[frozenset[str]] = frozenset(_NEWER_NAMES.split())
+"""The missing commands that Redis 7.2 and 7.4 have added."""
+UNSUPPORTED: Final[frozenset[str]] = frozenset(_NAMES.split()) | NEWER_THAN_7_0

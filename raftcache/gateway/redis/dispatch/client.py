@@ -49,6 +49,8 @@ from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.gateway.redis.tracking.tracker import START_POLL_SECONDS, Tracker
 from raftcache.shard.request import Consistency
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
@@ -104,6 +106,11 @@ class RedisClient(ClientState):
         settings, limits = services.env.settings, services.env.limiter.limits
         self.services = services
         self.slot_queues = SlotQueues(dispatcher)
+        self.tracker: Tracker = dispatcher.tracker
+        self.tracking: TrackingClient | None = None
+        """The client's state of CLIENT TRACKING, or None while that is off."""
+        self._blocking_read_keys: list[bytes] | None = None
+        """The keys of a tracking client's running XREAD BLOCK, or None."""
 
         # These depend on the port to which the client is connected.
         self.mode = "standalone"
@@ -149,6 +156,7 @@ class RedisClient(ClientState):
         self.protocol, self.name, self.database, self.namespace = 2, b"", 0, namespace_of_database(0)
         self.consistency, self.transaction = Consistency.LINEARIZABLE, MultiState()
         self.unsubscribe_all()
+        self.stop_tracking()
         self.access.sign_out()
         if self._replies_off:
             self.set_reply_mode(b"ON")
@@ -167,6 +175,17 @@ class RedisClient(ClientState):
     def unsubscribe_all(self) -> None:
         """Ends all pub/sub subscriptions of this client."""
         self.services.pubsub.unsubscribe_all(self)
+
+    def stop_tracking(self) -> None:
+        """Switches CLIENT TRACKING off, if it is on."""
+        tracking, self.tracking = self.tracking, None
+        if tracking is not None:
+            self.tracker.disable(tracking)
+
+    def before_send(self, command: RedisCommand[Any], arguments: list[bytes]) -> None:
+        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard."""
+        if self.tracking is not None:
+            self.tracker.before_send(self.tracking, command, arguments)
 
     def refresh_access(self) -> bool:
         """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked.
@@ -224,6 +243,8 @@ class RedisClient(ClientState):
         """Starts the client's next command, whose name is `arguments[0]`. Its reply or error comes from `take_replies`
         later.
         """
+        if self.tracking is not None:
+            self.tracking.on_command(arguments[0])
         self._start(arguments, self._add_pending(now_ns, arguments))
 
     def _start(self, arguments: list[bytes], pending: PendingReply) -> None:
@@ -235,6 +256,10 @@ class RedisClient(ClientState):
                 self.access.admit(command.method)
             if command.on_keys and not self._learn_kind():
                 self._wait_for_database(arguments, pending)
+                return
+            if self.tracking is not None and self.tracker.must_wait(self.tracking, command):
+                self._exclusive = pending
+                self.env.loop.call_later(START_POLL_SECONDS, partial(self._start_again, arguments, pending))
                 return
             if len(arguments) > AT_ONCE_MAX or (
                 command.paced and len(arguments) > arguments_at_once(arguments, command.key_positions[2])
@@ -282,7 +307,7 @@ class RedisClient(ClientState):
         self.env.loop.call_later(RETRY_DELAY_SECONDS, partial(self._start_again, arguments, pending))
 
     def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
-        """Makes another attempt to start a command that waits for its database."""
+        """Makes another attempt to start a command that waits for its database, or for the tracking of its changes."""
         self._exclusive = None
         self._start(arguments, pending)
         self.connection.request_turn()
@@ -327,6 +352,7 @@ class RedisClient(ClientState):
             self._exclusive, self._exclusive_call, self._exclusive_wait = pending, call, wait
             self._maybe_run_exclusive()
         elif len(call.keys) == 1 and (command.native_op is not None or command.split is None):
+            self.before_send(command, call.arguments)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
             return self._start_multi_slot(call, pending)
@@ -394,6 +420,8 @@ class RedisClient(ClientState):
             if wait is None:
                 self.serve(call, partial(self._complete_with_value, pending))
             else:
+                if self.tracking is not None and not call.command.writes:
+                    self._blocking_read_keys = call.keys
                 self._start_blocking(self, call, wait, pending)
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
@@ -474,6 +502,9 @@ class RedisClient(ClientState):
         self.charge(len(reply) - pending.request_bytes)
         if pending is self._exclusive:
             self._exclusive = None
+            keys, self._blocking_read_keys = self._blocking_read_keys, None
+            if keys is not None and self.tracking is not None:
+                self.tracker.on_blocking_read(self.tracking, keys)
         elif self._exclusive_call is not None:
             self._maybe_run_exclusive()
 

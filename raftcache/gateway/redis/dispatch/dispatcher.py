@@ -54,7 +54,10 @@ from raftcache.gateway.redis.execution.leader_call import (
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
@@ -117,8 +120,11 @@ class Dispatcher:
     their deadline. Each write gets a sequence number in a session with its shard, so that it applies at most once.
     """
 
-    def __init__(self, services: RedisServices) -> None:
+    def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         env = services.env
+        self.tracker: Tracker = tracker
+        self._tracking: dict[ClientState, TrackingClient] = tracker.clients
+        """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
         self._env = env
         self._services = services
         self._gateway = env.gateway
@@ -393,6 +399,9 @@ class Dispatcher:
             return
         if slot_request.operation is not None:
             consistency = Consistency.LINEARIZABLE if slot_request.writes else client.consistency
+            if self._tracking and client in self._tracking:
+                # A stale read could return a value whose change has been reported already.
+                consistency = Consistency.LINEARIZABLE
             self._submit(
                 Request(
                     slot_request,
@@ -473,9 +482,16 @@ class Dispatcher:
         assert slot_request.native_op is not None, "only native operations are submitted to the node"
         assert operation is not None, "only native operations are submitted to the node"
         self._env.stats.count_lookup(operation, result)
+        if self._tracking:
+            self._track_ttl(slot_request, result)
         self._succeed(
             slot_request, [encode(slot_request.native_op.reply(operation, result), slot_request.client.protocol)]
         )
+
+    def _track_ttl(self, slot_request: SlotRequest, result: object) -> None:
+        """Tells CLIENT TRACKING when the request's key expires, if `result` is that of a read which has found a TTL."""
+        if isinstance(result, GetResult) and result.entry is not None and result.entry.ttl_ms:
+            self.tracker.on_ttl_read(slot_request.client, slot_request.commands, result.entry.ttl_ms)
 
     def _record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
         """Tells a write's queue that its reply had `size` bytes, so that the queue can adapt how many writes it has in
@@ -504,6 +520,8 @@ class Dispatcher:
             assert part.native_op is not None, "only native operations are submitted to the node"
             assert isinstance(part.operation, KeyOperation), "only native operations are submitted to the node"
             self._env.stats.count_lookup(part.operation, results[place])
+            if self._tracking:
+                self._track_ttl(part, results[place])
             replies.append(encode(part.native_op.reply(part.operation, results[place]), part.client.protocol))
         self._succeed(group.merged, replies)
 
@@ -589,6 +607,8 @@ class Dispatcher:
             self._gateway.authorizer.deny(slot_request.client.connection.login, "redis.eval", result.forbidden)
         if result.messages:
             self._services.pubsub.publish_in_background(result.messages)
+        if self._tracking and result.ttl_ms:
+            self.tracker.on_ttl_read(slot_request.client, slot_request.commands, result.ttl_ms)
         slot_request.wait_hint = result.wait_hint
         self._succeed(slot_request, result.replies)
 
@@ -668,12 +688,16 @@ class Dispatcher:
         write, and lets the client's next request for that slot start.
         """
         _release_sequence(slot_request)
+        if self._tracking and slot_request.writes:
+            self.tracker.on_written(slot_request.client, slot_request.commands, replies)
         slot_request.succeed(replies)
         slot_request.owner.on_finished(slot_request.slot)
 
     def _fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""
         _release_sequence(slot_request)
+        if self._tracking and slot_request.writes:
+            self.tracker.on_written(slot_request.client, slot_request.commands, [])
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
         slot_request.owner.on_finished(slot_request.slot)
 

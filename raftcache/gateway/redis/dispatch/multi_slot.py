@@ -140,6 +140,7 @@ class MultiSlotRequest:
         """Appends a command to the request in `parts` that will go to `slot`, creating that if necessary,
         and reserves the position of the command's reply.
         """
+        self._client.before_send(command, arguments)
         part = parts.get(slot)
         if part is None:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)

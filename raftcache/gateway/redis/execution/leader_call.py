@@ -24,7 +24,7 @@ CALL_HEAD_BYTES: Final = 512
 """An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""
 
 _HEAD: Final = struct.Struct("<IHIBQ?QQQQI")
-_RESULT_HEAD: Final = struct.Struct("<III")
+_RESULT_HEAD: Final = struct.Struct("<IIII")
 
 
 @dataclass(slots=True)
@@ -81,11 +81,13 @@ class LeaderResult:
     """What the client's node needs to repeat a blocking read such as XREAD that has found nothing: the shard's revision
     in decimal, followed by replacements for the command's last arguments. It is None for other commands.
     """
+    ttl_ms: int = 0
+    """The shortest TTL of the keys that the commands have read, or 0 if none has one. Encoding caps it at 49 days."""
 
 
 def encode_leader_result(result: LeaderResult) -> bytes:
     """Serializes the replies of Redis commands that ran at a slot's leader, for the node that sent the commands."""
-    head = _RESULT_HEAD.pack(len(result.replies), result.hits, result.misses)
+    head = _RESULT_HEAD.pack(len(result.replies), result.hits, result.misses, min(result.ttl_ms, 0xFFFF_FFFF))
     head += result.refusal.encode("utf-8", "surrogateescape")
     wait_hint = pack(result.wait_hint) if result.wait_hint else b""
     return pack([head, result.forbidden.encode(), wait_hint, *result.replies, *result.messages])
@@ -96,7 +98,7 @@ def decode_leader_result(data: bytes) -> LeaderResult:
     `ValueError` or `struct.error` if it is malformed.
     """
     head, forbidden, wait_hint, *parts = unpack(data)
-    count, hits, misses = _RESULT_HEAD.unpack_from(head)
+    count, hits, misses, ttl_ms = _RESULT_HEAD.unpack_from(head)
     refusal = head[_RESULT_HEAD.size :].decode("utf-8", "surrogateescape")
     return LeaderResult(
         parts[:count],
@@ -106,6 +108,7 @@ def decode_leader_result(data: bytes) -> LeaderResult:
         misses,
         forbidden.decode(),
         unpack(wait_hint) if wait_hint else None,
+        ttl_ms,
     )
 
 

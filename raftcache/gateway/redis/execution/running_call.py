@@ -78,7 +78,9 @@ class RunningCall:
         """Ends a run that has no further command: adds the effect of `view` to its batch, and encodes `response`."""
         view.merge()
         self.response = encode_leader_result(
-            LeaderResult(self.replies, view.messages, "", view.hits, view.misses, view.forbidden, view.wait_hint)
+            LeaderResult(
+                self.replies, view.messages, "", view.hits, view.misses, view.forbidden, view.wait_hint, view.ttl_ms
+            )
         )
         self.view, self.replies = None, []
 

@@ -218,6 +218,8 @@ class SlotView:
         self.hits = 0
         """The number of calls of `look_up` that found their key. `misses` counts the others."""
         self.misses = 0
+        self.ttl_ms = 0
+        """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
         self.forbidden = ""
         """The missing right, in words, of the last script command that was refused, or "" if none was."""
         self.may_add = False
@@ -263,6 +265,8 @@ class SlotView:
         self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
         if item is not None and item.value_type is not ValueType.STRING:
             item = ViewEntry(b"", item.expiry, item.value_type, self._own_collection(key, item.collection))
+        if item is not None and item.expiry.left_ms > 0:
+            self.ttl_ms = min(self.ttl_ms or item.expiry.left_ms, item.expiry.left_ms)
         self._before[key] = item
         return item
 

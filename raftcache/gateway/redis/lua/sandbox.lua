@@ -117,7 +117,7 @@ end
 local redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
-  REDIS_VERSION = "7.0.15", REDIS_VERSION_NUM = 0x07000F,
+  REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400,
   replicate_commands = function() return true end,
   breakpoint = function() return false end,
   debug = function() end,

@@ -1,8 +1,9 @@
 """The state of one Redis client, and the queue that returns its replies in the order of its commands."""
 
 from collections import deque
-from typing import Final
+from typing import Any, Final
 
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.protocol.replies import is_error
 from raftcache.gateway.redis.state.access import ClientAccess
 from raftcache.gateway.redis.state.client_socket import ClientSocket
@@ -126,6 +127,14 @@ class ClientState:
     def is_busy_since(self, time_ns: int) -> bool:
         """Returns whether the client still waits for a reply to a command that it sent by the monotonic `time_ns`."""
         return bool(self._pending) and self._pending[0].begun_ns <= time_ns
+
+    def is_running_since(self, time_ns: int) -> bool:
+        """Returns whether a command that began by the monotonic `time_ns`, other than a blocking one, is unfinished."""
+        return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self._pending)
+
+    def before_send(self, command: RedisCommand[Any], arguments: list[bytes]) -> None:
+        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard."""
+        raise NotImplementedError
 
     def check_rights_again(self, commands: list[list[bytes]]) -> None:
         """Raises `PermissionDenied` if the client may no longer run all these commands, which were admitted earlier."""

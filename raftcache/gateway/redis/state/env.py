@@ -36,6 +36,7 @@ class RedisSettings:
     strict_order: bool = False
     slowlog_threshold_us: int = 100_000
     database_kind: str = "pinned"
+    tracking_bytes_max: int = 64 << 20
     turn_ns: int = TURN_BUDGET_NS // 2
     """The time budget that each part of the Redis server has in one event-loop iteration. It is not in the
     configuration file.

@@ -6,4 +6,5 @@
 - `general`: PING and COMMAND.
 - `info`: INFO.
 - `slowlog`: SLOWLOG.
+- `tracking`: CLIENT TRACKING and the other subcommands for client-side caching.
 """

@@ -1,6 +1,6 @@
 """The command CLIENT, with which a client describes its connection, and lists, unblocks or closes those of its node.
 
-Client ids are unique only within a node, and no subcommand reaches the clients of another node.
+A client id includes a part of its node's id. No subcommand reaches the clients of another node.
 """
 
 from dataclasses import dataclass
@@ -24,6 +24,7 @@ from raftcache.gateway.redis.protocol.replies import (
 )
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.statemachine.model.limits import KvLimits
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))
@@ -68,7 +69,15 @@ def _no_evict(client: RedisClient, arguments: list[bytes]) -> object:
     return "OK"
 
 
-def _describe_client(client: ClientState) -> str:
+def _flags_of(client: ClientState, tracking: TrackingClient | None) -> str:
+    """Returns the letters in the field `flags` of CLIENT LIST. `tracking` is the client's state of CLIENT TRACKING."""
+    flags = "b" if client.is_blocked() else "x" if client.transaction.open else "P" if client.subscriptions else ""
+    if tracking is not None:
+        flags += "t" + "R" * tracking.is_redirect_broken + "B" * tracking.options.bcast
+    return flags or "N"
+
+
+def _describe_client(client: ClientState, tracking: TrackingClient | None) -> str:
     """Returns the line that describes one client in CLIENT INFO and CLIENT LIST."""
     connection, transaction, now_ns = client.connection, client.transaction, client.env.gateway.clock.monotonic_ns()
     fields = {
@@ -79,7 +88,7 @@ def _describe_client(client: ClientState) -> str:
         "name": client.name.decode(),
         "age": (now_ns - connection.opened_ns) // NS_PER_SECOND,
         "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
-        "flags": "b" if client.is_blocked() else "x" if transaction.open else "P" if client.subscriptions else "N",
+        "flags": _flags_of(client, tracking),
         "db": client.database,
         "sub": len(client.subscriptions.get(PLAIN, {})),
         "psub": len(client.subscriptions.get(PATTERN, {})),
@@ -98,7 +107,7 @@ def _describe_client(client: ClientState) -> str:
         "events": "rw" if connection.buffered_bytes() else "r",
         "cmd": client.last_command,
         "user": client.access.user_name(),
-        "redir": -1,
+        "redir": -1 if tracking is None else tracking.options.redirect,
         "resp": client.protocol,
         "lib-name": client.lib_info.get(b"lib-name", b"").decode(),
         "lib-ver": client.lib_info.get(b"lib-ver", b"").decode(),
@@ -119,16 +128,16 @@ def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
         clients = [each for each in clients if _type_of(each) == wanted_type]
     elif words:
         raise CommandError(SYNTAX_ERROR)
-    return client.env.pacer.deferred_reply(_describe_all(clients, client.protocol))
+    return client.env.pacer.deferred_reply(_describe_all(clients, client))
 
 
-def _describe_all(clients: list[ClientState], protocol: int) -> Steps:
-    """Builds the reply of CLIENT LIST, and yields after each client."""
+def _describe_all(clients: list[ClientState], caller: RedisClient) -> Steps:
+    """Builds the reply of CLIENT LIST for `caller`, and yields after each client."""
     lines = []
     for each in clients:
-        lines.append(_describe_client(each))
+        lines.append(_describe_client(each, caller.tracker.clients.get(each)))
         yield
-    return verbatim("".join(lines), protocol)
+    return verbatim("".join(lines), caller.protocol)
 
 
 def _parse_type(argument: bytes) -> bytes:
@@ -152,6 +161,8 @@ class _KillFilter:
     address: str | None = None
     local_address: str | None = None
     user: str | None = None
+    opened_by_ns: int | None = None
+    """The monotonic time by which the connection must have been opened, for MAXAGE."""
     skips_caller: bool = True
 
     def matches(self, client: ClientState) -> bool:
@@ -161,6 +172,7 @@ class _KillFilter:
             and self.type in (None, _type_of(client))
             and self.address in (None, client.connection.address)
             and self.local_address in (None, client.connection.local_address)
+            and (self.opened_by_ns is None or client.connection.opened_ns <= self.opened_by_ns)
             and self.user in (None, client.access.user_name())
         )
 
@@ -183,6 +195,11 @@ def _parse_kill_filter(client: RedisClient, words: list[bytes]) -> _KillFilter:
             found.id = parse_integer(value, _BAD_ID)
             if found.id < 1:
                 raise CommandError(_BAD_ID)
+        elif option == b"MAXAGE":
+            age_s = parse_integer(value, "ERR maxage is not an integer or out of range")
+            if age_s < 1:
+                raise CommandError("ERR maxage should be greater than 0")
+            found.opened_by_ns = client.env.gateway.clock.monotonic_ns() - age_s * NS_PER_SECOND
         elif option == b"TYPE":
             found.type = _parse_type(value)
         elif option == b"ADDR":
@@ -285,7 +302,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "client|info",
         2,
         _FLAGS,
-        serve=lambda client, _: verbatim(_describe_client(client), client.protocol),
+        serve=lambda client, _: verbatim(_describe_client(client, client.tracking), client.protocol),
         needs=Needs.USER,
     ),
     RedisCommand("client|list", -2, _FLAGS, serve=_client_list, needs=Needs.USER),

@@ -26,9 +26,9 @@ from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.version import VERSION
 
-REDIS_VERSION: Final = "7.0.15"
-"""The Redis version that raftcache reports. Clients choose their commands by it, so it is the version with which the
-tests compare replies.
+REDIS_VERSION: Final = "7.4.0"
+"""The Redis version that raftcache reports. It is the lowest with which redis-py allows its client-side cache. The
+tests compare replies with Redis 7.0, and `docs/using/redis/commands.md` lists what is missing of later versions.
 """
 COUNT_TIMEOUT_MS: Final = 500
 """How long INFO waits for the shards' key counts before it replies without them. It is short, because clients send INFO
@@ -121,7 +121,7 @@ class InfoCommand:
                 "connected_clients": len(clients),
                 "maxclients": env.limiter.limits.connections_max,
                 "blocked_clients": sum(each.is_blocked() for each in clients),
-                "tracking_clients": 0,
+                "tracking_clients": sum(each in client.tracker.clients for each in clients),
             },
             "Memory": self._memory_section(client, counts) if "memory" in wanted else {},
             "Persistence": {
@@ -211,6 +211,9 @@ class InfoCommand:
             "pubsub_channels": client.services.pubsub.subscribed_count(PLAIN),
             "pubsub_patterns": client.services.pubsub.subscribed_count(PATTERN),
             "pubsubshard_channels": client.services.pubsub.subscribed_count(SHARDED),
+            "tracking_total_keys": len(client.tracker.table),
+            "tracking_total_items": client.tracker.table.item_count,
+            "tracking_total_prefixes": client.tracker.prefix_count(),
             "total_error_replies": stats.error_replies,
         }
         return fields | rest

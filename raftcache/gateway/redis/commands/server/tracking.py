@@ -1,0 +1,144 @@
+"""The commands for client-side caching: CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR."""
+
+from functools import partial
+from typing import Final
+
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, encode, keyword, text
+from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirect
+
+PREFIXES_MAX: Final = 128
+"""The most prefixes of one client. Each changed key is compared with all of them, which then takes about 1 us."""
+PREFIXES_BYTES_MAX: Final = 16 << 10
+"""The most bytes of all prefixes of one client. It is small because no other limit counts their memory."""
+
+_SWITCH_MODE: Final = (
+    "ERR You can't switch {} before disabling tracking for this client, and then re-enabling it with a different mode."
+)
+
+
+def _tracking(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT TRACKING, which switches invalidation messages on or off, or changes their options."""
+    options = _parse_options(client, arguments[3:])
+    if keyword(arguments[2]) == b"OFF":
+        client.stop_tracking()
+        return "OK"
+    if keyword(arguments[2]) != b"ON":
+        raise CommandError(SYNTAX_ERROR)
+    old = None if client.tracking is None else client.tracking.options
+    _check_mode(options, old=old)
+    if options.bcast:
+        options.prefixes = _merge_prefixes(options.prefixes, existing=() if old is None else old.prefixes)
+    client.tracking = client.tracker.enable(client, options)
+    return DeferredReply(partial(client.tracker.confirm, client.tracking))
+
+
+def _parse_options(client: RedisClient, words: list[bytes]) -> TrackingOptions:
+    """Parses the options of a CLIENT TRACKING that `client` has sent. Raises: `CommandError` for an invalid one."""
+    flags: set[bytes] = set()
+    prefixes: list[bytes] = []
+    redirect, rest = 0, iter(words)
+    for option in map(keyword, rest):
+        if option in (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP"):
+            flags.add(option)
+        elif option not in (b"PREFIX", b"REDIRECT") or (value := next(rest, None)) is None:
+            raise CommandError(SYNTAX_ERROR)
+        elif option == b"PREFIX":
+            prefixes.append(value)
+        elif redirect:
+            raise CommandError("ERR A client can only redirect to a single other client")
+        else:
+            redirect = parse_integer(value)
+            receiver = client.services.connected.get(redirect)
+            if receiver is None or not may_redirect(client, receiver=receiver):
+                raise CommandError("ERR The client ID you want redirect to does not exist")
+    return TrackingOptions(
+        b"BCAST" in flags, b"OPTIN" in flags, b"OPTOUT" in flags, b"NOLOOP" in flags, redirect, tuple(prefixes)
+    )
+
+
+def _check_mode(new: TrackingOptions, *, old: TrackingOptions | None) -> None:
+    """Raises `CommandError` if the options `new` contradict each other, or the options `old` that are in effect."""
+    if new.prefixes and not new.bcast:
+        raise CommandError("ERR PREFIX option requires BCAST mode to be enabled")
+    if old is not None and old.bcast != new.bcast:
+        raise CommandError(_SWITCH_MODE.format("BCAST mode on/off"))
+    if new.bcast and (new.optin or new.optout):
+        raise CommandError("ERR OPTIN and OPTOUT are not compatible with BCAST")
+    if new.optin and new.optout:
+        raise CommandError("ERR You can't specify both OPTIN mode and OPTOUT mode")
+    if old is not None and ((new.optin and old.optout) or (new.optout and old.optin)):
+        raise CommandError(_SWITCH_MODE.format("OPTIN/OPTOUT mode"))
+
+
+def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    """Returns the sorted prefixes of a client after a BCAST with the prefixes `added`, where none means all keys.
+
+    Raises: `CommandError` if there are too many, or one begins with another.
+    """
+    if len(added + existing) > PREFIXES_MAX or sum(map(len, added + existing)) > PREFIXES_BYTES_MAX:
+        raise CommandError(f"ERR a client may track {PREFIXES_MAX} prefixes with {PREFIXES_BYTES_MAX} bytes in all")
+    for place, prefix in enumerate(added):
+        for which, others in (("an existing", existing), ("another provided", added[place + 1 :])):
+            for other in others:
+                if prefix.startswith(other) or other.startswith(prefix):
+                    raise CommandError(
+                        f"ERR Prefix '{text(prefix)}' overlaps with {which} prefix '{text(other)}'. "
+                        "Prefixes for a single client must not overlap."
+                    )
+    return tuple(sorted({*existing, *(added or [b""])}))
+
+
+def _caching(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT CACHING, which makes the next command or transaction an exception to OPTIN or OPTOUT."""
+    tracking, answer = client.tracking, keyword(arguments[2])
+    if tracking is None:
+        raise CommandError(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
+        )
+    if answer not in (b"YES", b"NO"):
+        raise CommandError(SYNTAX_ERROR)
+    mode, is_on = ("OPTIN", tracking.options.optin) if answer == b"YES" else ("OPTOUT", tracking.options.optout)
+    if not is_on:
+        raise CommandError(f"ERR CLIENT CACHING {text(answer)} is only valid when tracking is enabled in {mode} mode.")
+    tracking.caching = True
+    return "OK"
+
+
+def _get_redirect(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT GETREDIR. Returns the id of the client that gets the invalidations, 0 for none, or -1 without tracking."""
+    return -1 if client.tracking is None else client.tracking.options.redirect
+
+
+def _tracking_info(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT TRACKINGINFO, which returns the flags, the redirection and the prefixes of the client's tracking."""
+    tracking, flags = client.tracking, {b"off": True}
+    if tracking is not None:
+        options = tracking.options
+        flags = {
+            b"on": True,
+            b"bcast": options.bcast,
+            b"optin": options.optin,
+            b"caching-yes": options.optin and tracking.caching,
+            b"optout": options.optout,
+            b"caching-no": options.optout and tracking.caching,
+            b"noloop": options.noloop,
+            b"broken_redirect": tracking.is_redirect_broken,
+        }
+    listed = encode([name for name, is_set in flags.items() if is_set], client.protocol)
+    return {
+        b"flags": EncodedReply(b"~" + listed[1:] if client.protocol == 3 else listed),
+        b"redirect": _get_redirect(client, arguments),
+        b"prefixes": [] if tracking is None else list(tracking.options.prefixes),
+    }
+
+
+_FLAGS: Final = "noscript loading stale"
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("client|tracking", -3, _FLAGS, serve=_tracking, in_multi="between", needs=Needs.USER),
+    RedisCommand("client|caching", 3, _FLAGS, serve=_caching, in_multi="between", needs=Needs.USER),
+    RedisCommand("client|getredir", 2, _FLAGS, serve=_get_redirect, needs=Needs.USER),
+    RedisCommand("client|trackinginfo", 2, _FLAGS, serve=_tracking_info, needs=Needs.USER),
+]

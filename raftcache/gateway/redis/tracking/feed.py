@@ -1,0 +1,144 @@
+"""Follows the changes of one Redis database for CLIENT TRACKING.
+
+Rules of this file:
+- A watcher that ends is not resumed. Its end is reported as a gap at once, and a new watcher starts from the present.
+- The feed has no queue. Its watcher pauses while a batch of changes is being handled.
+- A flush has no events. It shows as a new number of the database's namespace. This node's cluster metadata may be out of
+  date, so the feed also asks a shard regularly whether it still serves the old number.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.errors import NamespaceNotFound, RaftCacheError
+from raftcache.gateway.gateway import failure_of
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
+from raftcache.shard.watch.hub import WatchHub
+from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import CountKeys
+from raftcache.statemachine.tables.changes import Change, ChangeKind
+
+START_NS_MAX: Final = 500 * NS_PER_MS
+"""How long commands wait for the first watcher of a namespace. It needs one read of each shard, so a longer wait means
+that a shard has no leader, which must not hold up the reads of the others.
+"""
+PROBE_INTERVAL_NS: Final = NS_PER_SECOND
+"""How often a feed asks a shard whether the database was flushed or, while it has no watcher, reports the gap again. It
+is the default election timeout, after which a silent watcher ends too.
+"""
+
+
+class DatabaseFeed:
+    """Reports the changes of all keys of one Redis database, and every gap in them. It implements `WatchSink`."""
+
+    def __init__(
+        self,
+        services: RedisServices,
+        namespace: str,
+        on_changes: Callable[[str, list[Change]], Steps],
+        on_gap: Callable[[str, list[TrackingClient]], Steps],
+    ) -> None:
+        """Creates the feed of the database in `namespace`, which starts with the first call of `maintain`.
+
+        Both callbacks get that name, and return work to be run in steps. `on_gap` is called when a gap begins, while
+        it lasts and when it ends. Only the first of these calls lists the `readers`.
+        """
+        self.is_live = False
+        """Whether every change from now on will be reported, or else a gap."""
+        self.readers: dict[TrackingClient, None] = {}
+        """The tracking clients that have read from the database. The feed's owner changes it."""
+        self._env = services.env
+        self._databases = services.databases
+        self._namespace = namespace
+        self._on_changes = on_changes
+        self._on_gap = on_gap
+        self._number: int | None = None
+        """The number of the watched namespace, or None if this node knows none."""
+        self._watcher: tuple[WatchHub, Watcher] | None = None
+        self._busy = False
+        """Whether a batch of changes is being handled."""
+        self._starting_until_ns = 0
+        self._probe_due_ns = 0
+
+    def is_starting(self) -> bool:
+        """Returns whether the feed is not live but is about to be, so that a command should wait for it."""
+        return not self.is_live and self._env.gateway.clock.monotonic_ns() < self._starting_until_ns
+
+    def maintain(self) -> None:
+        """Opens a watcher if there is none or the database was flushed. It must be called periodically."""
+        number, now_ns = self._databases.number_of(self._namespace), self._env.gateway.clock.monotonic_ns()
+        if number != self._number:
+            self.close()
+            self._number = number
+            self._starting_until_ns, self._probe_due_ns = now_ns + START_NS_MAX, now_ns + PROBE_INTERVAL_NS
+        if number is None:
+            return
+        if self._watcher is None:
+            with suppress(RaftCacheError):
+                hub = self._env.relay.require_engine().watches
+                self._watcher = hub, hub.open(WatchFilter(b"", None, number, tuple(ChangeKind)), self)
+        if now_ns < self._probe_due_ns:
+            return
+        self._probe_due_ns = now_ns + PROBE_INTERVAL_NS
+        if self._watcher is None or not self.is_live:
+            self._report_gap([])
+            return
+        # A stale read leaves an idle Raft group asleep.
+        shard = self._watcher[1].cursors[0].shard
+        probe = Request(None, CountKeys(number), SHARD_WIDE, self._probe_due_ns, shard, consistency=Consistency.STALE)
+        self._env.gateway.node.submit([probe], CallbackSink(partial(self._on_probed, number)))
+
+    def _on_probed(self, number: int, reply: Reply) -> None:
+        """Ends the watcher, and refreshes the cluster metadata, if a shard replies that the namespace `number` is gone."""
+        if number == self._number and isinstance(failure_of(reply), NamespaceNotFound):
+            self.close()
+            self._databases.refresh(self._namespace, None)
+
+    def close(self) -> None:
+        """Ends the watcher, if there is one. That begins a gap, which lasts until `maintain` has opened the next."""
+        if self._watcher is not None:
+            self._watcher[0].end(self._watcher[1])
+
+    def _report_gap(self, readers: list[TrackingClient]) -> None:
+        """Tells the feed's owner that changes may have been missed, which concerns the cached keys of `readers`."""
+        self._env.pacer.start(self._on_gap(self._namespace, readers))
+
+    # --- See `WatchSink` ----------------------------------------------------------------------------------------------
+
+    def accepts_events(self) -> bool:
+        """Returns whether the last batch of changes has been handled."""
+        return not self._busy
+
+    def created(self, position: str) -> None:
+        """Makes the feed live, and reports the gap that ends with this."""
+        self.is_live, self._starting_until_ns = True, 0
+        self._report_gap([])
+
+    def changed(self, events: WatchEvents, position: str) -> None:
+        """Passes a batch of changes to the feed's owner, who handles it in steps."""
+        self._busy = True
+        self._env.pacer.run(self._on_changes(self._namespace, events.changes), self._on_handled)
+
+    def _on_handled(self, error: object) -> None:
+        """Resumes the watcher after a batch of changes. If `error` is not None, changes were lost, and it ends instead."""
+        self._busy = False
+        if error is not None:
+            self._env.loop.call_soon(self.close)
+        elif self._watcher is not None:
+            self._watcher[0].resume(self._watcher[1])
+
+    def progressed(self, position: str) -> None:
+        """Does nothing, because the watcher is never resumed from a position."""
+
+    def ended(self, error: RaftCacheError | None, position: str) -> None:
+        """Reports the gap that begins with the end of a live watcher."""
+        was_live, self.is_live, self._watcher = self.is_live, False, None
+        if was_live:
+            self._report_gap(list(self.readers))

@@ -1,0 +1,286 @@
+"""Decides which tracking clients of a node are told of which changes.
+
+Rules of this file:
+- A key enters the table before its read is sent, and the read is linearizable. So a live feed reports every change that
+  the read has not seen. A key that is read while its feed is not live is invalidated right behind the reply.
+- A write through this node's Redis ports invalidates its keys with its reply, so that a client reads its own writes. That
+  only saves time: the feed reports the write too.
+- A feed reports an expired key only when it is removed, which can take minutes. So a key is also invalidated when the
+  TTL ends that it had when it was read.
+- While no client tracks, there is no feed and no timer.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+from raftcache.gateway.redis.execution.command_table import CommandTable, Needs, RedisCommand
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
+from raftcache.gateway.redis.protocol.replies import OK, keyword
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
+from raftcache.gateway.redis.tracking.feed import DatabaseFeed
+from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
+from raftcache.statemachine.tables.changes import Change
+
+CHECK_SECONDS: Final = 0.1
+"""The interval at which feeds are reopened and expired keys are invalidated. It is one Raft tick."""
+START_POLL_SECONDS: Final = 0.005
+"""The interval at which a waiting command checks whether its feeds have started, which takes about one round trip."""
+EARLY_INVALIDATIONS_MAX: Final = 1024
+"""The most invalidations of other clients that are made with the replies of writes in one event-loop iteration. They
+take about 2 ms. The feeds make the rest.
+"""
+
+
+class Tracker:
+    """Implements CLIENT TRACKING for one node: it records what its clients read, and tells them when that changes."""
+
+    def __init__(self, services: RedisServices, commands: CommandTable) -> None:
+        self.clients: dict[ClientState, TrackingClient] = {}
+        """The clients that have switched tracking on."""
+        self.table = TrackingTable()
+        self._env = services.env
+        self._services = services
+        self._commands = commands
+        self._readers: dict[int, TrackingClient] = {}
+        """The tracking clients by their numbers in `table`."""
+        self._reader_numbers = count(1)
+        self._broadcasts: dict[TrackingClient, None] = {}
+        """The clients with the option BCAST. They are told of the changes in all databases, as in Redis."""
+        self._feeds: dict[str, DatabaseFeed] = {}
+        """The feeds of the databases that some client tracks, by the names of their namespaces."""
+        self._checking = False
+        """Whether `_check` runs periodically."""
+        self._early_invalidations = 0
+        """The invalidations that count against `EARLY_INVALIDATIONS_MAX` in this event-loop iteration."""
+
+    def prefix_count(self) -> int:
+        """Returns the sum of the numbers of prefixes of all clients with the option BCAST."""
+        return sum(len(each.options.prefixes) for each in self._broadcasts)
+
+    # --- Switching on and off -----------------------------------------------------------------------------------------
+
+    def enable(self, client: ClientState, options: TrackingOptions) -> TrackingClient:
+        """Switches tracking on for `client` or changes its options, and returns its state. `confirm` must follow."""
+        tracking = self.clients.get(client)
+        if tracking is None:
+            tracking = self.clients[client] = TrackingClient(client, self._services.connected, options)
+            self._renumber(tracking)
+        tracking.options, tracking.is_redirect_broken, tracking.caching = options, False, False
+        if options.bcast:
+            self._broadcasts[tracking] = None
+            self.maintain_feeds()
+        if not self._checking:
+            self._schedule_check(None)
+        return tracking
+
+    def confirm(self, tracking: TrackingClient, done: Callable[[object], None]) -> None:
+        """Calls `done` with the reply of CLIENT TRACKING ON. With BCAST it first waits for the feeds that are starting."""
+        if tracking.options.bcast and any(feed.is_starting() for feed in self._feeds.values()):
+            self._env.loop.call_later(START_POLL_SECONDS, partial(self.confirm, tracking, done))
+        else:
+            tracking.is_confirmed = bool(tracking.reader)
+            done("OK")
+
+    def disable(self, tracking: TrackingClient) -> None:
+        """Switches tracking off for a client."""
+        del self.clients[tracking.client], self._readers[tracking.reader]
+        self._broadcasts.pop(tracking, None)
+        for feed in self._feeds.values():
+            feed.readers.pop(tracking, None)
+        tracking.end()
+
+    def _renumber(self, tracking: TrackingClient) -> None:
+        """Gives a client a new number in the table, which voids all its entries there."""
+        self._readers.pop(tracking.reader, None)
+        tracking.reader = next(self._reader_numbers)
+        self._readers[tracking.reader] = tracking
+
+    # --- Commands -----------------------------------------------------------------------------------------------------
+
+    def must_wait(self, tracking: TrackingClient, command: RedisCommand[Any]) -> bool:
+        """Returns whether a client's `command` is a read that should wait, because its database's feed is starting."""
+        client = tracking.client
+        namespace = client.transaction.selected or client.namespace
+        if "readonly" not in command.flags or not tracking.tracks_reads() or not client.access.has_right_in(namespace):
+            return False
+        feed = self._feed_of(namespace)
+        feed.readers[tracking] = None
+        return feed.is_starting()
+
+    def before_send(self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes]) -> None:
+        """Enters the keys of a tracking client's read into the table. It must be called before the command is sent."""
+        namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is Needs.EVAL
+        if not tracking.reader:
+            return
+        if tracking.options.noloop and _is_plain_set(command, arguments):
+            tracking.remember_own_value((namespace, arguments[1]), arguments[2])
+        if not (reads and tracking.tracks_reads()):
+            return
+        feed = self._feed_of(namespace)
+        feed.readers[tracking] = None
+        reads_unnamed_keys = command.reads_any_key_if is not None and command.reads_any_key_if(arguments)
+        for name in command.keys(arguments):
+            key = namespace, name
+            if reads_unnamed_keys or not feed.is_live:
+                tracking.invalidate(key)
+                continue
+            tracking.forget_own_value(key)
+            self.table.add(key, tracking.reader)
+            while self.table.held_bytes > self._env.settings.tracking_bytes_max:
+                self._notify(*self.table.pop_oldest())
+
+    def on_ttl_read(self, client: ClientState, commands: list[list[bytes]], ttl_ms: int) -> None:
+        """Schedules the invalidation of the keys of `commands`, of which the first expires in `ttl_ms`."""
+        if client in self.clients:
+            steps = self._set_expiries(client.namespace, commands, ttl_ms)
+            (run_at_once if len(commands) <= AT_ONCE_MAX else self._env.pacer.start)(steps)
+
+    def _set_expiries(self, namespace: str, commands: list[list[bytes]], ttl_ms: int) -> Steps:
+        """Records in the table that the keys of `commands` expire in `ttl_ms`, and yields after each."""
+        for arguments in commands:
+            for name in self._commands.find(arguments).keys(arguments):
+                self.table.set_expiry((namespace, name), ttl_ms=ttl_ms, now_ns=self._env.gateway.clock.monotonic_ns())
+                yield
+        return None
+
+    def on_blocking_read(self, tracking: TrackingClient, keys: list[bytes]) -> None:
+        """Invalidates the keys of a blocking read that has its reply. They cannot be tracked, because an invalidation
+        does not wait for the reply of a blocking command.
+        """
+        for name in keys if tracking.tracks_reads() else []:
+            tracking.invalidate((tracking.client.namespace, name))
+
+    def on_written(self, client: ClientState, commands: list[list[bytes]], replies: list[bytes]) -> None:
+        """Invalidates the keys that the `commands` of any client may have written, before it gets their encoded
+        `replies`. Those are missing if the commands have failed.
+        """
+        if client.namespace not in self._feeds:
+            return
+        writer, work = self.clients.get(client), 0
+        for place, arguments in enumerate(commands):
+            command = self._commands.find(arguments)
+            names = command.keys(arguments) if command.writes else []
+            work += len(names) or 1
+            if work > AT_ONCE_MAX:
+                if writer is not None:
+                    self._invalidate_all(writer)
+                return
+            for name in names:
+                key = client.namespace, name
+                self._invalidate_early(key, writer)
+                if writer is None:
+                    continue
+                if writer.options.noloop and _is_plain_set(command, arguments) and replies[place : place + 1] == [OK]:
+                    continue
+                if self.table.remove(key, writer.reader) or name.startswith(writer.options.prefixes):
+                    writer.invalidate(key)
+
+    def _invalidate_early(self, key: DatabaseKey, writer: TrackingClient | None) -> None:
+        """Invalidates `key` for its readers other than `writer`, as far as `EARLY_INVALIDATIONS_MAX` allows."""
+        left = EARLY_INVALIDATIONS_MAX - self._early_invalidations
+        for reader in self.table.readers(key)[:left] if left else []:
+            if not self._early_invalidations:
+                self._env.loop.call_soon(self._reset_early_invalidations)
+            self._early_invalidations += 1
+            if writer is None or reader != writer.reader:
+                self.table.remove(key, reader)
+                self._notify(key, reader)
+
+    def _reset_early_invalidations(self) -> None:
+        """Allows `EARLY_INVALIDATIONS_MAX` again, in a new event-loop iteration."""
+        self._early_invalidations = 0
+
+    # --- Changes and gaps ---------------------------------------------------------------------------------------------
+
+    def _on_changes(self, namespace: str, changes: list[Change]) -> Steps:
+        """Invalidates the keys of `changes`, which a feed has reported, and yields between steps."""
+        for at in range(0, len(changes), AT_ONCE_MAX):
+            part = changes[at : at + AT_ONCE_MAX]
+            for change in part:
+                yield from self._invalidate((namespace, change.key), change)
+            for tracking in list(self._broadcasts):
+                for change in part:
+                    key = namespace, change.key
+                    if change.key.startswith(tracking.options.prefixes) and not tracking.is_own_change(key, change):
+                        tracking.invalidate(key)
+                yield
+            yield
+        return None
+
+    def _invalidate(self, key: DatabaseKey, change: Change | None) -> Steps:
+        """Invalidates `key` for its readers, and yields after each. A reader with NOLOOP that has made the `change`
+        stays in the table instead, because it may have read the key again since.
+        """
+        for reader in self.table.readers(key):
+            tracking = self._readers.get(reader)
+            is_own = tracking is not None and change is not None and tracking.is_own_change(key, change)
+            if not is_own and self.table.remove(key, reader):
+                self._notify(key, reader)
+            yield
+        return None
+
+    def _notify(self, key: DatabaseKey, reader: int) -> None:
+        """Queues the invalidation of `key` for the client with the number `reader`, if there still is one."""
+        if reader in self._readers:
+            self._readers[reader].invalidate(key)
+
+    def _on_gap(self, namespace: str, readers: list[TrackingClient]) -> Steps:
+        """Sends the null invalidation to `readers` and to the clients with BCAST that may read in `namespace`, whose
+        changes may have been missed. It yields after each.
+        """
+        for tracking in [*readers, *self._broadcasts]:
+            if tracking.reader and tracking.client.access.permissions.in_namespace(namespace).readable.ranges:
+                self._invalidate_all(tracking)
+            yield
+        return None
+
+    def _invalidate_all(self, tracking: TrackingClient) -> None:
+        """Queues the null invalidation for a client, and voids its entries in the table."""
+        self._renumber(tracking)
+        tracking.invalidate_all()
+
+    # --- Feeds and periodic work --------------------------------------------------------------------------------------
+
+    def _feed_of(self, namespace: str) -> DatabaseFeed:
+        """Returns the feed of the database in `namespace`, which it starts if there is none."""
+        if namespace not in self._feeds:
+            self._feeds[namespace] = DatabaseFeed(self._services, namespace, self._on_changes, self._on_gap)
+            self._feeds[namespace].maintain()
+        return self._feeds[namespace]
+
+    def maintain_feeds(self) -> None:
+        """Starts the feeds that are needed, ends the others, and invalidates the keys of flushed databases."""
+        for existing in self._services.databases.existing().values() if self._broadcasts else []:
+            self._feed_of(existing.name)
+        for namespace, feed in list(self._feeds.items()):
+            if feed.readers or self._broadcasts:
+                feed.maintain()
+            else:
+                self._feeds.pop(namespace).close()
+
+    def _schedule_check(self, result: object) -> None:
+        """Schedules the next run of `_check` if anything is left to check. `result`, that of the last run, is ignored."""
+        self._checking = bool(self.clients or self._feeds or len(self.table))
+        if self._checking:
+            self._env.loop.call_later(CHECK_SECONDS, lambda: self._env.pacer.run(self._check(), self._schedule_check))
+
+    def _check(self) -> Steps:
+        """Maintains the feeds, invalidates expired keys, and empties the table if nobody tracks. It yields between steps."""
+        self.maintain_feeds()
+        for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
+            yield from self._invalidate(key, None)
+        while len(self.table) and not self.clients:
+            self.table.pop_oldest()
+            yield
+        return None
+
+
+def _is_plain_set(command: RedisCommand[Any], arguments: list[bytes]) -> bool:
+    """Returns whether the command is a SET with no other option than EX or PX, whose sender knows the new value."""
+    return command.name == "set" and (
+        len(arguments) == 3 or (len(arguments) == 5 and keyword(arguments[3]) in (b"EX", b"PX"))
+    )
