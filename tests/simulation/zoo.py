@@ -1600,8 +1600,8 @@ def copies_outlive_their_stream(patch: Patches) -> None:
 
 @_bug("a new stream does not free the copies of the last one", "writers would wait for nobody", "caches reconnects")
 def previous_token_ignored(patch: Patches) -> None:
-    def connect(self: ClientCacheHub, send: Any, *, token: bytes, previous_token: bytes) -> Any:
-        return original(self, send, token=token, previous_token=b"")
+    def connect(self: ClientCacheHub, send: Any, user: Any, *, token: bytes, previous_token: bytes) -> Any:
+        return original(self, send, user, token=token, previous_token=b"")
 
     original = patch.set(ClientCacheHub, "connect", connect)
 
@@ -1662,7 +1662,7 @@ def namespace_dropped_in_grace_period(patch: Patches) -> None:
 
 @_bug("cached keys are evicted", "an eviction is a write", "caches eviction")
 def eviction_without_recall(patch: Patches) -> None:
-    patch.set(Evictor, "_without_cached", lambda self, replica, table, namespace, victims, urgent: victims)
+    patch.set(Evictor, "_without_cached", lambda self, replica, namespace, victims: victims)
     _recall_nothing_for(patch, Evict)
 
 

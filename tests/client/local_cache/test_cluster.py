@@ -53,6 +53,7 @@ def test_a_read_after_an_acknowledged_write_has_its_value(reader: Client, writer
 
 
 def test_each_hit_has_the_remaining_ttl(reader: Client, writer: Client, key: str) -> None:
+    """The entry is as immutable as one from the cluster, although it is not made by the constructor."""
     writer.put(key, b"v", ttl=3600)
     first, second = first_hit(reader, key), first_hit(reader, key)
     assert (Entry, writer.get(key)) == (type(first), first)
@@ -64,6 +65,7 @@ def test_each_hit_has_the_remaining_ttl(reader: Client, writer: Client, key: str
 async def test_the_async_client_gives_copies_back_while_its_loop_is_blocked(
     cluster: Cluster, writer: Client, key: str
 ) -> None:
+    """The blocking put stops the loop, so only the cache's own thread can drop the copy."""
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, cache=Cache()) as reader:
         for _ in range(100_000):
             await reader.get(key)
@@ -92,6 +94,7 @@ def test_an_async_client_gives_the_copies_of_an_earlier_event_loop_back(cluster:
 def test_a_cached_function_is_served_from_memory_until_it_is_invalidated(
     reader: Client, writer: Client, key: str
 ) -> None:
+    """The result and its tag both come from the cache, and another client invalidates the tag."""
     runs = []
 
     @raftcache.cached(reader, ttl=3600, key=key, tags=[key])
@@ -116,6 +119,7 @@ def test_a_cached_function_is_served_from_memory_until_it_is_invalidated(
 def test_a_client_that_can_get_no_copies_reads_as_usual_and_says_why(
     cluster: Cluster, key: str, options: dict, reason: str
 ) -> None:
+    """A cache of zero bytes and routing through a gateway open no connection for copies."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, **options) as client:
         client.put(key, b"v")
         assert [b"v"] * 5 == [client.get(key).value for _ in range(5)]
@@ -126,12 +130,14 @@ def test_a_client_that_can_get_no_copies_reads_as_usual_and_says_why(
 def test_a_client_that_cannot_reach_the_leader_reads_as_usual_and_says_why(
     reader: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Nothing listens at the address from which copies would come."""
     monkeypatch.setattr(reader._driver.core.routes, "leader_endpoint", lambda _: "127.0.0.1:1")
     wait_until(lambda: reader.get(key) is None and "unreachable" in reader.cache_stats().misses_by_reason, "the reason")
     assert 0 == reader.cache_stats().hits
 
 
 def test_a_hit_hides_no_mistake_of_the_caller(reader: Client, key: str) -> None:
+    """Bad arguments, a closed client and bad settings raise what they would without a copy."""
     first_hit(reader, key)
     with pytest.raises(ConfigError, match="consistency"):
         reader.get(key, consistency="eventual")
@@ -149,6 +155,7 @@ def test_a_hit_hides_no_mistake_of_the_caller(reader: Client, key: str) -> None:
 
 @pytest.mark.slow
 def test_no_thread_reads_less_than_was_acknowledged(reader: Client, writer: Client, key: str) -> None:
+    """Three threads read cached keys while another client writes each of them once."""
     keys, written, done = [f"{key}{number}" for number in range(20)], set(), threading.Event()
     for each in keys:
         first_hit(reader, each)
@@ -207,6 +214,7 @@ print(client.get(key).value)
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"])
 def test_a_forked_child_does_not_use_the_copies_of_its_parent(cluster: Cluster, key: str, first: str) -> None:
+    """The child reads after a write whose recall only the parent has heard."""
     with holder(cluster, key, FORK.format("os.fork"), first) as process:
         assert "b'new' 0\nb'new'\n" == process.communicate(timeout=TIMEOUT_SECONDS)[0]
 
@@ -215,6 +223,7 @@ def test_a_forked_child_does_not_use_the_copies_of_its_parent(cluster: Cluster, 
 def test_a_stopped_client_delays_a_write_and_misses_when_it_continues(
     cluster: Cluster, writer: Client, key: str
 ) -> None:
+    """The write is part of a batch, all of whose puts succeed."""
     with holder(cluster, key, "print(flush=True); input(); print(client.get(key).value)") as process:
         process.stdout.readline()
         process.send_signal(signal.SIGSTOP)

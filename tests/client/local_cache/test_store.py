@@ -38,6 +38,7 @@ class Scene:
 
 
 def test_time_counts_from_the_request_and_not_from_the_response() -> None:
+    """That holds for a delegation and for the copy of a key with a TTL."""
     scene = Scene()
     for key in (b"k", b"ttl"):
         scene.protocol.fetch(key, 1)
@@ -53,6 +54,7 @@ def test_time_counts_from_the_request_and_not_from_the_response() -> None:
 
 
 def test_late_responses_do_not_revive_a_delegation_that_has_ended() -> None:
+    """Neither its grant nor its copy counts for the next delegation of the shard."""
     scene = Scene().hold(b"k")
     scene.protocol.fetch(b"late", 1)
     scene.protocol.end_all("cold")
@@ -64,6 +66,7 @@ def test_late_responses_do_not_revive_a_delegation_that_has_ended() -> None:
 
 
 def test_a_key_is_fetched_at_its_second_miss_and_not_while_it_cools_down() -> None:
+    """Two misses that lie far apart do not count, and each miss has its reason."""
     scene = Scene()
     assert not scene.store.on_miss(b"k")
     scene.now += 11
@@ -76,6 +79,7 @@ def test_a_key_is_fetched_at_its_second_miss_and_not_while_it_cools_down() -> No
 
 
 def test_an_expired_copy_is_reported_as_dropped_before_it_is_fetched_again() -> None:
+    """In the other order, the leader would forget the new copy."""
     scene = Scene().hold(b"k", valid_ms=10)
     scene.now += 0.02
     scene.protocol.fetch(b"k", 1)
@@ -83,6 +87,7 @@ def test_an_expired_copy_is_reported_as_dropped_before_it_is_fetched_again() -> 
 
 
 def test_eviction_spares_what_was_read_and_tells_the_leader() -> None:
+    """A value that is larger than the whole cache evicts nothing."""
     scene = Scene(30_000).hold(b"read", bytes(10_000)).hold(b"unread\xff", bytes(10_000))
     scene.store.lookup(b"read")
     assert [b"unread\xff"] == scene.hold(b"new", bytes(10_000)).dropped()
@@ -91,6 +96,7 @@ def test_eviction_spares_what_was_read_and_tells_the_leader() -> None:
 
 
 def test_unread_copies_and_then_unread_shards_are_given_back() -> None:
+    """An idle client ends up without copies, and delays no writer."""
     scene = Scene().hold(b"read").hold(b"unread")
     scene.store.lookup(b"read")
     scene.now += 61
@@ -100,6 +106,7 @@ def test_unread_copies_and_then_unread_shards_are_given_back() -> None:
 
 
 def test_the_real_memory_stays_within_the_limit() -> None:
+    """Small keys with a TTL have the most overhead, and tracemalloc measures it."""
     scene = Scene(500_000)
     tracemalloc.start()
     try:
@@ -127,4 +134,5 @@ print(store.lookup(b"k"))
 
 @pytest.mark.slow
 def test_a_fork_that_python_does_not_notice_disables_the_copies_in_the_child() -> None:
+    """uWSGI forks like this, without running the hooks of `os.register_at_fork`."""
     assert "False\nNone\n" == subprocess.check_output([sys.executable, "-c", FORK_IN_C], text=True)

@@ -56,6 +56,7 @@ def cached_slots(node: InProcessNode) -> set[int]:
 
 
 def test_a_write_stays_out_of_the_log_until_every_copy_is_dropped(nodes, leader, client) -> None:
+    """One of two acknowledgements is not enough."""
     other, last_index = SteppedCachingClient(leader).hold(b"k"), leader.replica().raft.last_index
     write = nodes.put(leader, b"k", b"new")
     client.step()
@@ -64,6 +65,7 @@ def test_a_write_stays_out_of_the_log_until_every_copy_is_dropped(nodes, leader,
 
 
 def test_a_stopped_client_delays_one_write_by_one_delegation_and_no_other_key(nodes, leader, client) -> None:
+    """The client stops serving first, and its other copies are void afterwards."""
     client.hold(b"second")
     write = nodes.put(leader, b"k")
     assert 0 == ticks_until(nodes, nodes.put(leader, b"{k}same slot"))
@@ -76,11 +78,13 @@ def test_a_stopped_client_delays_one_write_by_one_delegation_and_no_other_key(no
 
 
 def test_a_client_that_never_acknowledges_gets_no_more_time(nodes, leader, client) -> None:
+    """It keeps asking for time, and the write still waits for only one delegation."""
     client.acknowledges = False
     assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(leader, b"k"), client)
 
 
 def test_a_lost_stream_frees_its_copies_only_when_the_client_says_so(nodes, leader, client) -> None:
+    """The hello of the next stream names the lost one."""
     client.handler.cancel()
     write = nodes.put(leader, b"k")
     nodes.tick(5)
@@ -90,6 +94,7 @@ def test_a_lost_stream_frees_its_copies_only_when_the_client_says_so(nodes, lead
 
 
 def test_a_copy_includes_the_writes_that_were_in_the_log_before_its_fetch(nodes, leader, client) -> None:
+    """The write has passed the gate, and cannot commit while the leader is cut off."""
     nodes.isolate(leader)
     nodes.put(leader, b"{k}2", b"in flight")
     client.ask(b"{k}2")
@@ -101,6 +106,7 @@ def test_a_copy_includes_the_writes_that_were_in_the_log_before_its_fetch(nodes,
 
 
 def test_a_write_does_not_wait_for_a_copy_that_has_not_left(nodes, leader, client) -> None:
+    """The fetch is refused instead."""
     client.ask(b"{k}2")
     assert 0 == ticks_until(nodes, nodes.put(leader, b"{k}2"))
     client.step()
@@ -108,12 +114,14 @@ def test_a_write_does_not_wait_for_a_copy_that_has_not_left(nodes, leader, clien
 
 
 def test_a_write_that_times_out_while_it_waits_has_no_effect(nodes, leader, client) -> None:
+    """Its error is definite, and it is not proposed when the copy is gone."""
     write = nodes.put(leader, b"k", timeout_ns=300 * MS)
     nodes.tick(DELEGATION_TICKS + 5)
     assert (DeadlineExpired, b"old") == (type(write.result), nodes.get(leader, b"k").result.entry.value)
 
 
 def test_a_write_in_a_session_is_refused_and_its_slot_gets_no_copies_until_the_retry(nodes, leader, client) -> None:
+    """A retry that would have to wait again is refused at once."""
     session = nodes.ask(leader, OpenSession(), shard=SHARD).result.session
     write = nodes.put(leader, b"k", stamp=SessionStamp(session, 1, 1))
     assert [] == write.replies
@@ -126,6 +134,7 @@ def test_a_write_in_a_session_is_refused_and_its_slot_gets_no_copies_until_the_r
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_forwarded_write_does_not_hold_up_those_that_were_forwarded_with_it(nodes, follower, client, ordered) -> None:
+    """Both are submitted together at a follower, and the waiting one is applied once."""
     waiting, other = nodes.put(follower, b"x"), nodes.put(follower, b"y")
     requests = [
         replace(waiting.request, operation=Append(b"k", b"+"), slot=slot_of(b"k"), ordered=ordered),
@@ -143,6 +152,7 @@ def test_a_forwarded_write_does_not_hold_up_those_that_were_forwarded_with_it(no
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_ordered_writes_of_one_slot_keep_their_order(nodes, client, through, request) -> None:
+    """Only the first has a copy to wait for, and the writes of other slots pass them."""
     node = request.getfixturevalue(through)
     writes = [nodes.put(node, key, ordered=True) for key in (b"k", b"{k}2", b"{k}3")]
     assert 0 == ticks_until(nodes, nodes.put(node, b"elsewhere", ordered=True))
@@ -154,6 +164,7 @@ def test_ordered_writes_of_one_slot_keep_their_order(nodes, client, through, req
 def test_a_leader_that_is_cut_off_grants_no_time_and_its_successor_waits_for_cached_slots(
     nodes, leader, client
 ) -> None:
+    """Reads, and the writes of other slots, do not wait."""
     nodes.isolate(leader)
     client.responses.clear()
     while nodes.lead() is leader:
@@ -166,6 +177,7 @@ def test_a_leader_that_is_cut_off_grants_no_time_and_its_successor_waits_for_cac
 
 
 def test_a_leader_in_its_grace_period_passes_the_slots_and_the_longer_duration_on(nodes, leader, client) -> None:
+    """The second leader has a shorter duration, and records a slot of its own."""
     configure(leader, client_cache_delegation_ms=500)
     nodes.tick(2)
     leader.crash()
@@ -176,6 +188,7 @@ def test_a_leader_in_its_grace_period_passes_the_slots_and_the_longer_duration_o
 
 
 def test_the_cached_slots_survive_a_checkpoint_and_a_restart(nodes, client) -> None:
+    """The first leader afterwards has a grace period."""
     for node in nodes:
         node.stop()
     for node in nodes:
@@ -184,6 +197,7 @@ def test_the_cached_slots_survive_a_checkpoint_and_a_restart(nodes, client) -> N
 
 
 def test_after_a_transfer_only_the_slots_of_silent_clients_wait(nodes, leader, follower, client) -> None:
+    """A write that waited at the old leader goes on waiting at the new one."""
     SteppedCachingClient(leader).hold(b"silent")
     waiting = nodes.put(leader, b"silent")
     leader.engine.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
@@ -194,6 +208,7 @@ def test_after_a_transfer_only_the_slots_of_silent_clients_wait(nodes, leader, f
 
 
 def test_a_transfer_takes_no_longer_if_all_clients_respond(leader, follower, client) -> None:
+    """It needs no tick, and the new leader has no gate."""
     leader.engine.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
     client.step()
     assert (True, {}) == (follower.leads(), follower.engine.client_caches.leaders)
@@ -211,6 +226,7 @@ def test_nothing_is_left_when_the_last_client_has_gone(nodes, leader, client) ->
 
 
 def test_the_cooldown_doubles_for_a_key_that_is_written_often_and_is_reset_by_a_pause(nodes, leader, client) -> None:
+    """The refusal tells the client how long the cooldown lasts."""
     cooldowns_ms = []
     for pause_ticks in (0, 0, 25, 0):
         ticks_until(nodes, nodes.put(leader, b"k"), client)
@@ -234,6 +250,7 @@ def test_a_client_that_is_slow_twice_in_a_row_gets_no_copies(nodes, leader, clie
 
 
 def test_of_a_thousand_clients_on_one_key_256_get_a_copy_and_a_write_recalls_them_all(nodes, leader) -> None:
+    """The others are refused, and would read from the cluster."""
     clients = [SteppedCachingClient(leader) for _ in range(1000)]
     for each in clients:
         each.ask(b"k")
@@ -246,6 +263,7 @@ def test_of_a_thousand_clients_on_one_key_256_get_a_copy_and_a_write_recalls_the
 
 
 def test_the_limits_on_copies_and_clients_hold(leader) -> None:
+    """One client gets at most a quarter of the copies."""
     configure(leader, client_cache_copies_max=4, client_cache_clients_max=5)
     clients = [SteppedCachingClient(leader) for _ in range(6)]
     assert "clients-max" in clients.pop().finished[0].message
@@ -254,6 +272,7 @@ def test_the_limits_on_copies_and_clients_hold(leader) -> None:
 
 
 def test_an_operator_can_turn_the_cache_off_and_change_the_duration(nodes, leader, client) -> None:
+    """Both settings take effect without a restart or a new leader."""
     configure(leader, client_cache=False, client_cache_delegation_ms=1000)
     client.live(8)
     assert (MISS, "disabled") == (client.read(b"k"), client.responses[-1].ended.reason)
@@ -263,11 +282,13 @@ def test_an_operator_can_turn_the_cache_off_and_change_the_duration(nodes, leade
 
 
 def test_a_follower_gives_no_copies(follower) -> None:
+    """It would not see a write before that enters the log."""
     assert "unavailable" == SteppedCachingClient(follower).refusal_of(b"k")
 
 
 @pytest.mark.parametrize("fields", [{"delegation": 0}, {"fetch": [b"k"] * 513}, {"dropped": [bytes(449)]}])
 def test_an_invalid_request_ends_the_stream_and_frees_no_copy(nodes, leader, client, fields) -> None:
+    """The client may go on serving its copy, so the write waits."""
     client.request(CacheRequest(**{"delegation": 1} | fields))
     assert [3] == [status.code for status in client.finished]
     assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(leader, b"k"))

@@ -8,6 +8,7 @@ from tests.framework.nodes.cluster import SHARD, InProcessCluster
 
 
 def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
+    """Its 50 clients read nothing, and another user still gets a large value."""
     node, auth = InProcessCluster(1).lead(), AuthBench()
     configure(node, client_cache_clients_max=50, client_cache_copies_max=200)
     node.nodes.put(node, b"large", bytes(1 << 20))
@@ -24,6 +25,7 @@ def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
 
 
 def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
+    """Otherwise one client could fill the queues of the node with a single copy."""
     node = InProcessCluster(1).lead()
     configure(node, client_cache_copies_max=40)
     SteppedCachingClient(node).request(*[CacheRequest(delegation=1, shard=1, dropped=[b"k"], fetch=[b"k"])] * 50)
@@ -31,6 +33,7 @@ def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
 
 
 def test_a_write_of_very_many_copies_ends_their_delegations_and_they_are_freed_in_steps() -> None:
+    """That bounds the work of one event-loop iteration."""
     node, keys = InProcessCluster(1).lead(), [b"{t}%d" % number for number in range(1000)]
     clients, totals = [SteppedCachingClient(node).hold(*keys) for _ in range(10)], node.engine.client_caches.totals
     write = node.nodes.ask(node, PutMany(keys, keys), shard=SHARD)

@@ -32,6 +32,7 @@ from tests.framework.nodes.split_cluster import SplitCluster
     ids=lambda commands: commands[-1].split()[0],
 )
 def test_a_redis_write_succeeds_only_when_a_stopped_client_serves_its_copy_no_more(commands: list[str]) -> None:
+    """The Redis client sees no error while it waits."""
     servers = RedisServers(kind="sharded")
     wire = servers.connect()
     wire.call("SET k old")
@@ -41,6 +42,7 @@ def test_a_redis_write_succeeds_only_when_a_stopped_client_serves_its_copy_no_mo
 
 
 def test_a_waiting_redis_write_holds_up_neither_the_puts_beside_it_nor_its_session() -> None:
+    """The other connection sends more puts than the session's window holds."""
     servers = RedisServers(kind="sharded")
     waiting, other = servers.connect(), servers.connect()
     client = SteppedCachingClient(servers.nodes.lead(), "redis-0").hold(b"k")
@@ -51,6 +53,7 @@ def test_a_waiting_redis_write_holds_up_neither_the_puts_beside_it_nor_its_sessi
 
 
 def test_a_flush_waits_for_the_clients_of_the_previous_leader() -> None:
+    """The new leader knows only their slots, and a flush changes all of them."""
     servers = RedisServers(kind="sharded")
     nodes, wire = servers.nodes, servers.connect()
     SteppedCachingClient(nodes.lead(), "redis-0").hold(b"k")
@@ -63,6 +66,7 @@ def test_a_flush_waits_for_the_clients_of_the_previous_leader() -> None:
 
 @pytest.mark.parametrize(("kind", "command"), [("pinned", "SET k v"), ("sharded", "HSET k f v")])
 def test_pinned_databases_and_collections_get_no_copies(kind: str, command: str) -> None:
+    """One waiting write would hold up all others there."""
     servers = RedisServers(kind=kind)
     servers.connect().call(command)
     assert "uncacheable" == SteppedCachingClient(servers.nodes.lead(), "redis-0").refusal_of(b"k")
@@ -74,6 +78,7 @@ def node() -> InProcessNode:
 
 
 def test_leased_keys_and_keys_that_expire_soon_get_no_copies(node: InProcessNode) -> None:
+    """Neither does a key whose expiry is due, and is not in the log yet."""
     lease = node.nodes.ask(node, GrantLease(b"leased", 60_000)).result.lease
     for put in (Put(b"leased", b"v", lease=lease), Put(b"soon", b"v", ttl_ms=999), Put(b"due", b"v", ttl_ms=1)):
         node.nodes.ask(node, put)
@@ -84,6 +89,7 @@ def test_leased_keys_and_keys_that_expire_soon_get_no_copies(node: InProcessNode
 
 @pytest.mark.parametrize(("ttl_ms", "kind"), [(2_000, TtlKind.FIXED), (20_000, TtlKind.SLIDING)])
 def test_a_copy_ends_before_its_key_expires_or_needs_a_renewal(node: InProcessNode, ttl_ms: int, kind: TtlKind) -> None:
+    """Both are due after 2 s, of which the client may use 80 %."""
     node.nodes.ask(node, Put(b"k", b"v", ttl_ms=ttl_ms, ttl_kind=kind))
     client = SteppedCachingClient(node).hold(b"k")
     client.live(15)
@@ -100,6 +106,7 @@ def test_a_slow_client_stops_before_a_fast_successor_of_a_slow_leader_expires_th
 
 
 def test_the_time_does_not_jump_after_an_outage_while_a_client_may_serve_a_copy(node: InProcessNode) -> None:
+    """The wall clock says that the key has expired while the node was down."""
     node.nodes.ask(node, Put(b"k", b"v", ttl_ms=60_000))
     client = SteppedCachingClient(node).hold(b"k")
     node.kill()
@@ -118,6 +125,7 @@ def create(node: InProcessNode, name: str, **settings: object) -> int:
 
 @pytest.mark.parametrize("is_read", [True, False])
 def test_a_key_that_is_read_from_a_copy_is_not_evicted_and_another_is_recalled(node, is_read: bool) -> None:
+    """Three times as many keys are written as the namespace holds."""
     namespace = create(node, "lru", keys_max=10, eviction=Eviction.LRU)
     node.nodes.ask(node, Put(b"k", b"v", namespace=namespace))
     client = SteppedCachingClient(node, "lru").hold(b"k")
@@ -145,6 +153,7 @@ def test_eviction_stalls_no_write_for_the_copies_of_a_stopped_client(node: InPro
 
 
 def test_renaming_a_namespace_ends_its_copies_and_creating_one_ends_none(node: InProcessNode) -> None:
+    """The copy is void before any node lets writers reach the replacement."""
     create(node, "ours")
     client = SteppedCachingClient(node, "ours").hold(b"k")
     node.nodes.ask(node, Put(b"k", b"new", namespace=create(node, "next")))
@@ -165,6 +174,7 @@ def test_renaming_a_namespace_ends_its_copies_and_creating_one_ends_none(node: I
 
 
 def test_a_split_waits_for_a_stopped_client_without_pausing_writes() -> None:
+    """The client gets the request to drop all copies, and never confirms it."""
     nodes = SplitCluster()
     leader = nodes.lead()
     client = SteppedCachingClient(leader).hold(b"k")
@@ -180,6 +190,7 @@ def test_a_split_waits_for_a_stopped_client_without_pausing_writes() -> None:
 
 
 def test_a_user_gets_copies_only_of_what_it_may_read_and_loses_them_with_the_right(node: InProcessNode) -> None:
+    """A change of another user leaves them alone."""
     auth = AuthBench()
     client = SteppedCachingClient(node, login=auth.add_user("ada", prefix_role(b"a")), authorizer=auth.authorizer)
     assert "denied" == client.hold(b"a").refusal_of(b"b")
@@ -192,6 +203,7 @@ def test_a_user_gets_copies_only_of_what_it_may_read_and_loses_them_with_the_rig
 
 
 def test_a_removed_user_gets_no_more_time(node: InProcessNode) -> None:
+    """It is told to drop its copies, and its next request ends the stream."""
     auth = AuthBench()
     client = SteppedCachingClient(node, login=auth.add_user("ada", "readonly"), authorizer=auth.authorizer).hold(b"k")
     auth.change(lambda table: table.without_user("ada"))

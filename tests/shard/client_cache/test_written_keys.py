@@ -58,11 +58,13 @@ def test_every_write_has_an_example() -> None:
 
 
 def test_an_unknown_operation_ends_all_copies() -> None:
+    """So an operation that was forgotten is slow, and causes no stale read."""
     assert WrittenNamespaces({}) == written_by(op.Operation())
 
 
 @pytest.mark.parametrize("operation", EXAMPLES, ids=lambda each: type(each).__name__)
 def test_a_write_names_exactly_the_keys_whose_reads_it_changes(operation: op.Operation) -> None:
+    """The state machine applies the write, and all keys are read before and after."""
     shard, names = Shard(), [(namespace, key) for namespace in (0, FULL.number) for key in KEYS]
     shard.allot(QuotaShare(FULL, keys_max=1))
     shard.run(*[op.Put(key, b"1", namespace=namespace) for namespace, key in names if key != ABSENT])
