@@ -161,8 +161,8 @@ class CacheLeader:
     # --- Delegations --------------------------------------------------------------------------------------------------
 
     def admit(self, delegation: Delegation, now_ns: int) -> str:
-        """Accepts a client's new `delegation` and returns "", or returns the reason for refusing it. The client may
-        use it only after `extend` has granted it time.
+        """Lets a client begin to cache keys of the shard and returns "", or returns the reason why it may not.
+        `delegation` is the record of that right. The client may use it only after `extend` has granted it time.
         """
         reason = "limit" if delegation.client in self.copies.delegations else self._reason_against(delegation, now_ns)
         if not reason:

@@ -36,7 +36,9 @@ is the default election timeout, after which a silent watcher ends too.
 
 
 class DatabaseFeed:
-    """Reports the changes of all keys of one Redis database, and every gap in them. It implements `WatchSink`."""
+    """Reports the changes of all keys of one Redis database, and every gap, which is a period in which changes may
+    be missed. It implements `WatchSink`.
+    """
 
     def __init__(
         self,
@@ -47,8 +49,9 @@ class DatabaseFeed:
     ) -> None:
         """Creates the feed of the database in `namespace`, which starts with the first call of `maintain`.
 
-        Both callbacks get that name, and return work to be run in steps. `on_gap` is called when a gap begins, while
-        it lasts and when it ends. Only the first of these calls lists the `readers`.
+        Both callbacks get that name, and return work to be run in steps. A gap is a period in which changes may be
+        missed. `on_gap` is called when one begins, with the clients that have read from the database, and with an empty
+        list while it lasts and when it ends.
         """
         self.is_live = False
         """Whether every change from now on will be reported, or else a gap."""
@@ -117,7 +120,7 @@ class DatabaseFeed:
         return not self._busy
 
     def created(self, position: str) -> None:
-        """Makes the feed live, and reports the gap that ends with this."""
+        """Notes that all changes are reported from now on, and tells the owner that earlier ones may have been missed."""
         self.is_live, self._starting_until_ns = True, 0
         self._report_gap([])
 
@@ -138,7 +141,7 @@ class DatabaseFeed:
         """Does nothing, because the watcher is never resumed from a position."""
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Reports the gap that begins with the end of a live watcher."""
+        """Tells the feed's owner that changes may be missed from now on, because the watcher has ended."""
         was_live, self.is_live, self._watcher = self.is_live, False, None
         if was_live:
             self._report_gap(list(self.readers))
