@@ -4,12 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.errors import DeadlineExpired, RecallPending
-from raftcache.shard.client_cache.cached_slots import decode_slots
+from raftcache.errors import DeadlineExpired, Overloaded, RecallPending
+from raftcache.shard.client_cache.cached_slots import CachedSlots, decode_slots
 from raftcache.shard.client_cache.copy_table import HOLDERS_MAX
+from raftcache.shard.client_cache.delegations import CLIENT_UNSENT_BYTES_MAX
+from raftcache.shard.client_cache.leader import SHRINK_EVERY_NS
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Append, OpenSession, SessionStamp, WriteResult
+from raftcache.statemachine.operations import Append, OpenSession, PutMany, SessionStamp, WriteResult
 from raftcache.v1.cache_pb2 import CacheRequest
 from tests.framework.nodes.caching_client import MISS, SteppedCachingClient, configure
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
@@ -83,6 +85,49 @@ def test_a_client_that_never_acknowledges_gets_no_more_time(nodes, leader, clien
     assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(leader, b"k"), client)
 
 
+def test_a_write_of_several_keys_waits_for_a_copy_of_any_of_them(nodes, leader, client) -> None:
+    """The cached key is neither the first nor the last one of the write."""
+    write = nodes.ask(leader, PutMany([b"a", b"k", b"z"], [b"new"] * 3, 0), shard=SHARD)
+    assert [] == write.replies
+    client.step()
+    assert (MISS, b"new") == (client.read(b"k"), nodes.get(leader, b"k").result.entry.value)
+
+
+def test_an_acknowledgement_does_not_cover_a_later_recall(nodes, leader, client) -> None:
+    """The client still serves the key of a recall that it has not received."""
+    client.hold(b"second")
+    first = nodes.put(leader, b"k")
+    client.receive()
+    second = nodes.put(leader, b"second")
+    client.request(*client.protocol.take_requests())
+    nodes.run()
+    assert (1, []) == (len(first.replies), second.replies)
+
+
+def test_a_delegation_that_the_leader_has_ended_gets_no_more_time(nodes, leader, client) -> None:
+    """That also holds for a request for time that was queued before the end."""
+    nodes.tick(5)
+    client.request(CacheRequest(delegation=1, extend_at=client.store.now()))
+    leader.engine.client_caches.suspend(leader.replica())
+    assert DELEGATION_TICKS - 5 == ticks_until(nodes, nodes.put(leader, b"k"))
+
+
+def test_the_slot_of_a_waiting_write_gets_no_new_copies(nodes, leader, client) -> None:
+    """Otherwise a write of several keys could wait for one client after another."""
+    nodes.put(leader, b"k")
+    assert "written" == SteppedCachingClient(leader).refusal_of(b"{k}2")
+
+
+def test_a_stream_that_was_full_reads_acknowledgements_again(nodes, leader, client) -> None:
+    """Otherwise one large copy would make writers wait until the delegation runs out."""
+    nodes.put(leader, b"{k}large", bytes(CLIENT_UNSENT_BYTES_MAX))
+    client.ask(b"{k}large")
+    nodes.run()
+    assert not client.handler.reading
+    client.receive()
+    assert client.handler.reading
+
+
 def test_a_lost_stream_frees_its_copies_only_when_the_client_says_so(nodes, leader, client) -> None:
     """The hello of the next stream names the lost one."""
     client.handler.cancel()
@@ -111,6 +156,19 @@ def test_a_write_does_not_wait_for_a_copy_that_has_not_left(nodes, leader, clien
     assert 0 == ticks_until(nodes, nodes.put(leader, b"{k}2"))
     client.step()
     assert (MISS, "written") == (client.read(b"{k}2"), client.responses[-1].refused.reason)
+
+
+def test_a_fetch_that_a_write_has_cancelled_does_not_answer_the_next_fetch(nodes, leader, client) -> None:
+    """The first fetch is still queued, and is due before that write is applied."""
+    for key in (b"elsewhere", b"{k}2"):
+        nodes.put(leader, key, b"new", run=False)
+        while leader.scheduler.step():
+            continue
+        leader.clock.advance_ns(1_000 * MS)  # The cooldown ends.
+        client.receive()
+        client.ask(b"{k}2")
+    client.step()
+    assert [b"new"] == [each.copy.entry.value for each in client.responses if each.copy.key == b"{k}2"]
 
 
 def test_a_write_that_times_out_while_it_waits_has_no_effect(nodes, leader, client) -> None:
@@ -161,6 +219,43 @@ def test_ordered_writes_of_one_slot_keep_their_order(nodes, client, through, req
     assert sorted(revisions) == revisions
 
 
+@pytest.mark.parametrize("cached_count", [1, 2])
+def test_ordered_writes_that_return_to_a_stalled_queue_run_once_and_in_order(nodes, leader, cached_count) -> None:
+    """The clients acknowledge one after the other, while the leader can propose no further entry."""
+    keys = [b"k", b"{k}2", b"{k}3"]
+    clients = [SteppedCachingClient(leader).hold(key) for key in keys[:cached_count]]
+    writes = [nodes.put(leader, key, ordered=True) for key in keys[:cached_count]]
+    nodes.isolate(leader)
+    for _ in range(nodes.settings.batches_in_flight_max):
+        nodes.put(leader, b"elsewhere")
+    writes.append(nodes.put(leader, keys[-1], ordered=True))
+    for each in clients:
+        each.step()
+    nodes.heal()
+    nodes.tick(5)
+    revisions = [write.result.revision for write in writes]
+    assert list(range(revisions[0], leader.replica().machine.revision + 1)) == revisions
+
+
+def test_waiting_ordered_writes_reach_the_next_leader_in_their_order(nodes, leader, follower, client) -> None:
+    """The old leader takes them back from its gate, and forwards them."""
+    writes = [nodes.put(leader, b"k", value, ordered=True) for value in (b"first", b"last")]
+    nodes.make_leader(follower)
+    for write in writes:
+        ticks_until(nodes, write)
+    assert b"last" == nodes.get(follower, b"k").result.entry.value
+
+
+def test_a_leader_that_is_too_busy_to_confirm_its_leadership_grants_no_time(leader) -> None:
+    """A refused read does not prove that there is no newer leader."""
+    client = SteppedCachingClient(leader)
+    client.ask(b"k")
+    [confirmation] = leader.replica().reads.take_queued()
+    leader.engine.pending.refuse(confirmation, Overloaded("too many reads are pending"))
+    client.step()
+    assert ["copy"] == [each.WhichOneof("notice") for each in client.responses]
+
+
 def test_a_leader_that_is_cut_off_grants_no_time_and_its_successor_waits_for_cached_slots(
     nodes, leader, client
 ) -> None:
@@ -185,6 +280,30 @@ def test_a_leader_in_its_grace_period_passes_the_slots_and_the_longer_duration_o
     SteppedCachingClient(second).hold(b"elsewhere")
     third = nodes.make_leader(next(node for node in nodes if node not in (leader, second)))
     assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(third, b"k"))
+
+
+def test_a_slot_is_not_recorded_once_its_removal_is_proposed(leader, client) -> None:
+    """The next leader would not wait for a copy that left while the removal was in flight."""
+    slots = leader.engine.client_caches.leaders[SHARD].slots
+    assert {slot_of(b"k")} == slots.recorded
+    slots.propose([], 2_000, lambda: None)
+    assert set() == slots.recorded
+
+
+def test_a_slot_is_not_recorded_if_its_proposal_fails(nodes, follower) -> None:
+    """The next leader would not wait for the copies of a slot that the log lacks."""
+    slots = CachedSlots(follower.replica().machine.ownership, follower.engine.internal_proposals, 0)
+    slots.propose([slot_of(b"k")], 2_000, lambda: None)
+    nodes.run()
+    assert (False, set()) == (slots.is_proposing, slots.recorded)
+
+
+def test_the_cached_slots_shrink_to_those_that_have_copies(nodes, leader, client) -> None:
+    """The periodic cleanup must keep every slot for which the next leader has to wait."""
+    client.hold(b"dropped").store.drop(b"dropped")
+    leader.engine.client_caches.leaders[SHARD]._shrink_at_ns -= SHRINK_EVERY_NS
+    client.live(1)
+    assert {slot_of(b"k")} == cached_slots(leader)
 
 
 def test_the_cached_slots_survive_a_checkpoint_and_a_restart(nodes, client) -> None:

@@ -52,6 +52,19 @@ def test_a_waiting_redis_write_holds_up_neither_the_puts_beside_it_nor_its_sessi
     assert [b"OK"] == waiting.replies(1)
 
 
+def test_a_namespace_gets_no_new_copies_while_its_flush_waits() -> None:
+    """Otherwise the flush could wait for one client after another."""
+    servers = RedisServers(kind="sharded")
+    nodes, wire = servers.nodes, servers.connect()
+    leader = nodes.lead()
+    stopped, late = SteppedCachingClient(leader, "redis-0").hold(b"k"), SteppedCachingClient(leader, "redis-0")
+    wire.send("FLUSHDB")
+    servers.until(lambda: bool(stopped.unread))
+    late.ask(b"k")
+    late.step()
+    assert ["written"] == [each.ended.reason for each in late.responses]
+
+
 def test_a_flush_waits_for_the_clients_of_the_previous_leader() -> None:
     """The new leader knows only their slots, and a flush changes all of them."""
     servers = RedisServers(kind="sharded")
@@ -200,6 +213,15 @@ def test_a_user_gets_copies_only_of_what_it_may_read_and_loses_them_with_the_rig
     auth.set_roles("ada", prefix_role(b"b"))
     client.step()
     assert (MISS, 0) == (client.read(b"a"), node.engine.client_caches.totals.copies)
+
+
+def test_a_removed_user_can_still_give_its_copies_back(node: InProcessNode) -> None:
+    """Otherwise removing a user would delay the writers of the keys that it has cached."""
+    auth = AuthBench()
+    client = SteppedCachingClient(node, login=auth.add_user("ada", "readonly"), authorizer=auth.authorizer).hold(b"k")
+    auth.change(lambda table: table.without_user("ada"))
+    client.step()
+    assert (MISS, 0) == (client.read(b"k"), node.engine.client_caches.totals.copies)
 
 
 def test_a_removed_user_gets_no_more_time(node: InProcessNode) -> None:
