@@ -65,6 +65,26 @@ def test_late_responses_do_not_revive_a_delegation_that_has_ended() -> None:
     assert (False, False) == (scene.store.lookup("k"), scene.store.lookup("late"))
 
 
+def test_a_hello_drops_all_copies_and_names_the_last_stream_that_got_a_response() -> None:
+    """The node may never have seen a later stream, whose token would then free nothing."""
+    scene = Scene()
+    scene.protocol.hello(b"answered")
+    scene.hold(b"k").protocol.hello(b"lost")
+    assert scene.store.lookup(b"k") is False
+    assert b"answered" == scene.protocol.hello(b"next").hello.previous_token
+
+
+def test_a_copy_from_another_shard_replaces_the_old_one_and_outlives_its_delegation() -> None:
+    """After a split, a client can fetch a key again before it learns that the old shard is gone."""
+    scene = Scene().hold(b"k")
+    scene.protocol.fetch(b"k", 2)
+    scene.grant(2)
+    scene.respond(2, copy={"key": b"k"})
+    assert [b"k"] == scene.dropped()
+    scene.respond(1, ended={"reason": "unavailable"})
+    assert scene.store.lookup(b"k") is None
+
+
 def test_a_key_is_fetched_at_its_second_miss_and_not_while_it_cools_down() -> None:
     """Two misses that lie far apart do not count, and each miss has its reason."""
     scene = Scene()
