@@ -24,6 +24,7 @@ from raftcache.shard.client_cache.recall_gate import RecallGate
 from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.lease_records import LEASES, key_of
 from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
 from raftcache.statemachine.operations import GetResult, KeyEntry, Operation
 from raftcache.statemachine.tables.changes import ChangeList
@@ -102,8 +103,8 @@ class ClientCacheChecker:
         if number is None:
             problem = "namespace"
         elif found is None:
-            if newest is not None and not 0 < newest.expiry_ms <= logged_ms:
-                problem = "early absence" if 0 < newest.expiry_ms <= self._time_ms(shard) else "stale hit"
+            if newest is not None and not self._is_expired(newest, logged_ms):
+                problem = "early absence" if self._is_expired(newest, self._time_ms(shard)) else "stale hit"
         elif newest is None or (newest.mod_revision, newest.value) != (found.revision, found.value):
             problem = "stale hit"
         elif newest.expiry_ms:
@@ -117,6 +118,11 @@ class ClientCacheChecker:
             truth = f"shard {shard} has {newest} at the time {self._time_ms(shard)}"
             world.fail(f"cache: {problem}", f"{key!r} of {namespace!r} is read as {found}, and {truth}")
         return GetResult(revision=self._revisions[shard], entry=None if found is None else newest)
+
+    def _is_expired(self, entry: KeyEntry, time_ms: int) -> bool:
+        """Returns whether the TTL or the lease of a stored key has run out at the shard time `time_ms`."""
+        _, lease = self._newest.get((LEASES, key_of(entry.lease)), ((), None))
+        return any(each is not None and 0 < each.expiry_ms <= time_ms for each in (entry, lease))
 
     def _time_ms(self, shard: ShardId) -> int:
         """Returns the shard time of the newest leader if that runs, and at least the time that the log has reached."""
