@@ -150,7 +150,7 @@ class ClientCacheChecker:
         clients = node.engine.client_caches.clients
         if token in clients and previous_token in clients and clients[previous_token].delegations:
             self._world.fail(
-                "cache: previous stream", f"node {node.node} keeps {clients[previous_token].copies} copies"
+                "cache: previous stream", f"node {node.node} keeps {clients[previous_token].usage.copies} copies"
             )
 
     def on_tick(self, node: SimulatedNode) -> None:
@@ -175,9 +175,10 @@ class ClientCacheChecker:
             if node.engine is not None:
                 hub = node.engine.client_caches
                 counts = {
-                    name: getattr(hub.totals, name) for name in ("copies", "fetches", "cooldowns", "unsent_bytes")
+                    name: getattr(hub.totals, name)
+                    for name in ("copies", "fetches", "cooldowns", "unsent_bytes", "clients")
                 }
-                counts |= {"clients": len(hub.clients), "leaders": len(hub.leaders)}
+                counts |= {"streams": len(hub.clients), "leaders": len(hub.leaders)}
                 if any(counts.values()):
                     left.append(f"the client cache of node {node.node} still counts {counts}")
         return left
