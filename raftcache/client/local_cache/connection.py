@@ -181,13 +181,15 @@ class CacheConnection:
         """
         protocol, now, had_responses = self._protocol, self._store.now, False
         idle_at = now() + IDLE_SECONDS_MAX
-        while not stream.done and now() < self._close_by and self._process_id == os.getpid():
+        while now() < self._close_by and self._process_id == os.getpid():
             self._is_woken = False
             is_ending = self._close_by < math.inf or (now() >= idle_at and protocol.next_due() == math.inf)
             with self._lock:
                 while (data := stream.take()) is not None:
                     had_responses = True
                     protocol.on_response(CacheResponse.FromString(data))
+                if stream.done:
+                    break
                 if is_ending:
                     protocol.end_all("cold")
                 for _ in range(0 if is_ending else len(self._wanted)):

@@ -16,7 +16,6 @@ from raftcache.client.model.ops import SERVICE
 from raftcache.v1.cache_pb2 import CacheRequest, CacheResponse
 from tests.framework.client.scripted_driver import Scripted
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
-from tests.framework.processes.cluster import wait_until
 
 
 class CacheNode:
@@ -70,10 +69,19 @@ def test_closing_releases_the_copies(node: CacheNode, cache: LocalCache) -> None
     assert any(each.release for each in node.requests())
 
 
-def test_a_failed_stream_is_followed_by_one_that_frees_its_copies(node: CacheNode, cache: LocalCache) -> None:
-    """The client does not wait for its next miss to open it."""
-    cache._connection_to(node.endpoint).fetch(b"k", 1)
-    wait_until(lambda: bool(cache.stats().copies), "the copy")
+def test_a_failed_stream_is_followed_by_one_that_frees_its_copies(
+    node: CacheNode, cache: LocalCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client does not wait for its next miss to open it, even if the copy arrived with the stream's end."""
+    wait = connection.CacheConnection._wait
+
+    def wait_for_the_end(self, link, woken, seconds) -> None:
+        monkeypatch.setattr(connection.CacheConnection, "_wait", wait)
+        while link.http2.streams:
+            link.write()
+            wait(self, link, woken, seconds)
+
+    monkeypatch.setattr(connection.CacheConnection, "_wait", wait_for_the_end)
     cache._connection_to(node.endpoint).fetch(b"last", 1)
     first, *_ = node.requests()
     assert first.hello.token == next(node.requests()).hello.previous_token
