@@ -46,7 +46,7 @@ class Observer(Protocol):
         ...
 
     def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
-        """Reports how long one attempt of a write waited for clients to drop its keys from their caches. `grace` says
+        """Reports how long a write, with its retries, waited for clients to drop its keys from their caches. `grace` says
         that it waited for the clients of an earlier leader.
         """
         ...

@@ -505,11 +505,12 @@ CACHE_REFUSALS = _scraped_counter(
     "raftcache_client_cache_refusals_total", "Copies and delegations that were refused or ended.", "reason"
 )
 CACHE_RECALL_SECONDS = _duration_histogram(
-    "raftcache_client_cache_recall_wait_seconds", "Time for which an attempt of a write waited for a recall."
+    "raftcache_client_cache_recall_wait_seconds",
+    "Time for which a write, or the retried writes of one slot, waited for a recall.",
 )
 CACHE_GRACE_SECONDS = _duration_histogram(
     "raftcache_client_cache_grace_wait_seconds",
-    "Time for which an attempt of a write waited for the caching clients of an earlier leader.",
+    "Time for which a write, or the retried writes of one slot, waited for the caching clients of an earlier leader.",
 )
 
 # Watch.

@@ -138,7 +138,7 @@ class CacheLeader:
     @property
     def is_unused(self) -> bool:
         """Whether no client caches keys of the shard and nothing waits here, so that this object can be closed."""
-        if self.copies.delegations or self.slots.inherited or self._has_waiting_work():
+        if self.copies.delegations or self.slots.inherited or self._has_waiting_work() or self.gate.expects_retries():
             return False
         is_suspended = self._context.env.clock.monotonic_ns() < self._suspended_until_ns
         return not self._machine.is_open or (self.slots.is_exactly(()) and not is_suspended)

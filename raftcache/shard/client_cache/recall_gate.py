@@ -83,6 +83,8 @@ class RecallGate:
         self._blocked_orders: set[tuple[int, Slot]] = set()
         """The `order` of each waiting write that is not resumed."""
         self._refused_until_ns: dict[Slot, int] = {}
+        self._refused_waits: dict[Slot, tuple[int, bool]] = {}
+        """For the metrics, since when writes to a slot have been refused, and whether for the grace period."""
         self._namespace_write: tuple[WrittenNamespaces, int] | None = None
         """The last write of whole namespaces that had to wait, and until when they get no new delegations."""
         self._checked_version = 0
@@ -91,6 +93,10 @@ class RecallGate:
     def has_waiting(self) -> bool:
         """Returns whether any write that had to wait for the caches of clients has not entered the log yet."""
         return bool(self._waiting)
+
+    def expects_retries(self) -> bool:
+        """Returns whether a write was refused a moment ago because a client cached its key, and may be sent again."""
+        return bool(self._refused_until_ns)
 
     def expects_write_to(self, slot: Slot) -> bool:
         """Returns whether a write to `slot` waits here or is about to be retried, so that no client may begin to cache
@@ -178,15 +184,16 @@ class RecallGate:
         self._check_at_ns = min(self._check_at_ns, check_at_ns)
         self._wake()
 
-    def _forget(self, write: _WaitingWrite) -> None:
-        """Removes `write` from the waiting writes, and reports to the metrics how long it has waited."""
+    def _forget(self, write: _WaitingWrite, *, is_retried: bool = False) -> None:
+        """Removes `write` from the waiting writes. Unless it `is_retried`, the metrics get the time that it waited."""
         del self._waiting[write.request]
         self._resumed -= write.is_resumed
         for slot in write.slots:
             self._waiting_by_slot[slot] -= 1
             if not self._waiting_by_slot[slot]:
                 del self._waiting_by_slot[slot]
-        self._observer.awaited_caches(self._clock.monotonic_ns() - write.since_ns, grace=write.awaits_grace)
+        if not is_retried:
+            self._observer.awaited_caches(self._clock.monotonic_ns() - write.since_ns, grace=write.awaits_grace)
 
     # --- Letting them go ----------------------------------------------------------------------------------------------
 
@@ -235,7 +242,8 @@ class RecallGate:
 
     def _refuse(self, write: _WaitingWrite, now_ns: int) -> None:
         """Refuses a waiting write with `RecallPending`, and keeps clients from caching its keys until its retry."""
-        self._forget(write)
+        self._forget(write, is_retried=True)
+        self._refused_waits.setdefault(write.slots[0], (write.since_ns, write.awaits_grace))
         for slot in write.slots:
             self._refused_until_ns[slot] = now_ns + RETRY_EXPECTED_NS
         who = "a client of the previous leader" if write.awaits_grace else "a client that has not responded yet"
@@ -246,6 +254,9 @@ class RecallGate:
         """Forgets the writes that have timed out or were refused long ago, and lets `take_ready` check all others."""
         for write in [write for write in self._waiting.values() if write.request.replied]:
             self._forget(write)
+        for slot in [slot for slot in self._refused_waits if self._refused_until_ns[slot] <= now_ns]:
+            since_ns, grace = self._refused_waits.pop(slot)
+            self._observer.awaited_caches(self._refused_until_ns[slot] - RETRY_EXPECTED_NS - since_ns, grace=grace)
         self._refused_until_ns = {slot: until for slot, until in self._refused_until_ns.items() if until > now_ns}
         self._check_at_ns = now_ns
 

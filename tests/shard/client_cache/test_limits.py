@@ -1,6 +1,6 @@
 """What hostile or dead caching clients can take from other users, and from the node's event loop."""
 
-from raftcache.statemachine.operations import PutMany
+from raftcache.statemachine.operations import OpenSession, PutMany, SessionStamp
 from raftcache.v1.cache_pb2 import CacheRequest
 from tests.framework.auth import AuthBench
 from tests.framework.nodes.caching_client import MISS, SteppedCachingClient, configure
@@ -45,3 +45,15 @@ def test_a_write_of_very_many_copies_ends_their_delegations_and_they_are_freed_i
     assert 5000 <= totals.copies < 10_000
     node.nodes.run()
     assert (0, 1000) == (totals.copies, write.result.count)
+
+
+def test_the_metrics_get_the_whole_wait_of_a_write_that_is_retried() -> None:
+    """Each attempt is refused at once, which would hide a dead client."""
+    node, waits_ns = InProcessCluster(1).lead(), []
+    node.observer.awaited_caches = lambda took_ns, grace: waits_ns.append(took_ns)
+    session = node.nodes.ask(node, OpenSession(), shard=SHARD).result.session
+    SteppedCachingClient(node).hold(b"k")
+    for sequence in range(1, 35):
+        node.nodes.put(node, b"k", stamp=SessionStamp(session, sequence, sequence))
+        node.nodes.tick()
+    assert [1_900_000_000] == waits_ns
