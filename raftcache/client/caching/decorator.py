@@ -31,6 +31,11 @@ T_co = TypeVar("T_co", covariant=True)
 
 _LOG = logging.getLogger("raftcache.cached")
 
+REFRESH_BACKOFF_NS = 1_000_000_000
+"""How long a result is not refreshed in the background after a failure, so that hits do not flood a failing database."""
+FAILURES_REMEMBERED_MAX = 4096
+"""For how many results of one function that backoff is kept, in about 2 MB."""
+
 
 @dataclass(slots=True)
 class CacheInfo:
@@ -192,6 +197,8 @@ class _FunctionCache:
         self._fail_open = fail_open
         # The counters have no lock, which a forked child could inherit in the locked state.
         self._info = CacheInfo()
+        self._failed_ns: dict[tuple[bytes, ...], int] = {}
+        """When the background refresh of each result has last failed."""
 
     def info(self) -> CacheInfo:
         """Returns a copy of the function's counts of hits, misses and refreshes in this process."""
@@ -207,7 +214,7 @@ class _FunctionCache:
                 hit = driver.run(self._with_fail_open(cached_call.lookup()))
                 self._count(hit)
                 if hit is not None:
-                    if hit.needs_refresh:
+                    if hit.needs_refresh and not self._is_backing_off(driver.core, cached_call):
                         request = _RefreshRequest(args, kwargs, cached_call.identity, hit.revision)
                         if not driver.refreshes.submit(
                             request.identity, lambda: self._refresh_in_thread(driver, request)
@@ -236,7 +243,7 @@ class _FunctionCache:
                 hit = await driver.run(self._with_fail_open(cached_call.lookup()))
                 self._count(hit)
                 if hit is not None:
-                    if hit.needs_refresh:
+                    if hit.needs_refresh and not self._is_backing_off(driver.core, cached_call):
                         request = _RefreshRequest(args, kwargs, cached_call.identity, hit.revision)
                         if not driver.refreshes.submit(
                             request.identity, lambda: self._refresh_in_task(driver, request)
@@ -273,7 +280,7 @@ class _FunctionCache:
             finally:
                 driver.run(cached_call.release())
         except BaseException as error:  # noqa: BLE001 - the thread must also survive `SystemExit` and `gevent.Timeout`
-            self._on_refresh_failed(error)
+            self._on_refresh_failed(driver.core, request, error)
 
     async def _refresh_in_task(self, driver: AsyncDriver, request: _RefreshRequest) -> None:
         """Recomputes and stores an old result, unless another caller does so. It logs errors. If it is cancelled, the
@@ -289,7 +296,7 @@ class _FunctionCache:
             finally:
                 await driver.run(cached_call.release())
         except Exception as error:  # noqa: BLE001 - no caller is left to receive it
-            self._on_refresh_failed(error)
+            self._on_refresh_failed(driver.core, request, error)
 
     def _repeat_call(self, core: ClientCore, request: _RefreshRequest) -> CachedCall:
         """Returns a new `CachedCall` for the arguments of a background refresh.
@@ -311,8 +318,18 @@ class _FunctionCache:
         self._repeat_call(core, request)
         yield from cached_call.store(None if result is None else self._policy.codec.encode(result))
 
-    def _on_refresh_failed(self, error: BaseException) -> None:
-        """Counts a failed background refresh. It also logs it, unless the client is closed or the outage is known."""
+    def _is_backing_off(self, core: ClientCore, cached_call: CachedCall) -> bool:
+        """Returns whether a background refresh of this call's result has failed too recently to start another."""
+        failed_ns = self._failed_ns.get(cached_call.identity)
+        return failed_ns is not None and core.clock.monotonic_ns() < failed_ns + REFRESH_BACKOFF_NS
+
+    def _on_refresh_failed(self, core: ClientCore, request: _RefreshRequest, error: BaseException) -> None:
+        """Counts a failed background refresh, and delays the next one of that result. It also logs it, unless the
+        client is closed or the outage is known.
+        """
+        if len(self._failed_ns) >= FAILURES_REMEMBERED_MAX:
+            self._failed_ns = {}
+        self._failed_ns[request.identity] = core.clock.monotonic_ns()
         self._info.refreshes_failed += 1
         if not isinstance(error, CircuitOpen | ClientClosed):
             _LOG.warning("the background refresh of %s failed: %r", self._name, error, exc_info=error)

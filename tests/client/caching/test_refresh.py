@@ -138,14 +138,19 @@ async def test_without_a_stale_period_the_last_quarter_refreshes(
     assert CacheInfo(hits=2, misses=1, refreshes=1) == program.load.cache_info()
 
 
-async def test_a_failed_refresh_keeps_the_old_result(program: Program, caplog: pytest.LogCaptureFixture) -> None:
-    """Errors of the function and the codec are logged, and the next hit tries again. A thread survives `SystemExit`."""
+async def test_a_failed_refresh_keeps_the_old_result(
+    program: Program, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Errors of the function and the codec are logged, and retried after a backoff. A thread survives `SystemExit`."""
     await program.make_stale()
+    results = []
     for compute in (sys.exit if isinstance(program.rc, Client) else lambda: 1 / 0, lambda: 1j, lambda: "new"):
         program.compute = compute
-        assert "old" == await program.call()
-        await program.finish()
-    assert "new" == await program.call()
+        for backoff_ns in (0, 10**15):
+            monkeypatch.setattr("raftcache.client.caching.decorator.REFRESH_BACKOFF_NS", backoff_ns)
+            results.append(await program.call())
+            await program.finish()
+    assert ["old"] * 5 + ["new"] == results
     assert 2 == program.load.cache_info().refreshes_failed == caplog.text.count("the background refresh of")
 
 
