@@ -3,6 +3,7 @@
 import socket
 from dataclasses import replace
 
+from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
 from tests.framework.auth import prefix_role
@@ -17,6 +18,7 @@ TRACKING on noloop;CACHING YES;CACHING NO;CACHING x;TRACKING ON BCAST;TRACKING O
 TRACKING ON OPTOUT;CACHING YES;CACHING NO
 TRACKING ON BCAST PREFIX a PREFIX ab;TRACKING ON BCAST PREFIX b PREFIX a;TRACKING ON BCAST PREFIX bc;TRACKING ON
 TRACKING ON BCAST PREFIX c;TRACKING ON BCAST NOLOOP;TRACKING ON BCAST;TRACKING ON BCAST PREFIX d
+TRACKING ON BCAST PREFIX ac PREFIX x PREFIX ab PREFIX a;TRACKING ON BCAST PREFIX b PREFIX a PREFIX a PREFIX bc
 """.strip().splitlines()
 NO_SUCH_CLIENT = "ERR The client ID you want redirect to does not exist"
 
@@ -167,3 +169,20 @@ def test_messages_are_bounded() -> None:
     reader.wire.get_write_buffer_size = lambda: BACKLOG_BYTES_MAX + 1
     assert b"OK" == writer.call("SET k 1")
     writer.servers.until(lambda: reader.wire.closed)
+
+
+class CountingBytes(bytes):
+    """A key or prefix that counts how often it is compared with prefixes."""
+
+    comparisons = 0
+
+    def startswith(self, prefixes: bytes | tuple[bytes, ...]) -> bool:
+        self.comparisons += 1
+        return super().startswith(prefixes)
+
+
+def test_the_check_for_overlaps_compares_each_prefix_once() -> None:
+    """Comparing all pairs would take milliseconds."""
+    prefixes = tuple(CountingBytes(b"%03d" % number) for number in range(PREFIXES_MAX))
+    assert prefixes == _merge_prefixes(prefixes[::2], existing=prefixes[1::2])
+    assert 1 == max(each.comparisons for each in prefixes)

@@ -79,7 +79,10 @@ def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) ->
     """
     if len(added + existing) > PREFIXES_MAX or sum(map(len, added + existing)) > PREFIXES_BYTES_MAX:
         raise CommandError(f"ERR a client may track {PREFIXES_MAX} prefixes with {PREFIXES_BYTES_MAX} bytes in all")
+    overlapping = _overlapping(added + existing)
     for place, prefix in enumerate(added):
+        if prefix not in overlapping:
+            continue
         for which, others in (("an existing", existing), ("another provided", added[place + 1 :])):
             for other in others:
                 if prefix.startswith(other) or other.startswith(prefix):
@@ -88,6 +91,19 @@ def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) ->
                         "Prefixes for a single client must not overlap."
                     )
     return tuple(sorted({*existing, *(added or [b""])}))
+
+
+def _overlapping(prefixes: tuple[bytes, ...]) -> set[bytes]:
+    """Returns those of `prefixes` that begin with another one, or with which another one begins."""
+    found: set[bytes] = set()
+    shorter: bytes | None = None
+    # In sorted order, a prefix is directly followed by all that begin with it.
+    for prefix in sorted(prefixes):
+        if shorter is not None and prefix.startswith(shorter):
+            found.update((shorter, prefix))
+        else:
+            shorter = prefix
+    return found
 
 
 def _caching(client: RedisClient, arguments: list[bytes]) -> object:
