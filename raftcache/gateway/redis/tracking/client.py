@@ -12,6 +12,7 @@ Rules of this file:
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.protocol.replies import keyword
 from raftcache.gateway.redis.state.access import RETRY_SECONDS
 from raftcache.gateway.redis.state.client_state import ClientState
@@ -101,6 +102,10 @@ class TrackingClient:
         """Notes that the client's copy of `key` may no longer be the value that it has set."""
         self._own_values.pop(hash(key), None)
 
+    def forget_own_values(self) -> None:
+        """Notes that none of the client's copies is known to be a value that it has set."""
+        self._own_values.clear()
+
     def is_own_change(self, key: DatabaseKey, change: Change) -> bool:
         """Returns whether `change` stores the value to which the client has just set `key`, and forgets that value.
         Changes do not name their writer, so the value is all that identifies one.
@@ -111,10 +116,18 @@ class TrackingClient:
 
     # --- Invalidations ------------------------------------------------------------------------------------------------
 
+    def readable_in(self, namespace: str) -> PrefixSet:
+        """Returns the keys of `namespace` that the client may read."""
+        return self.client.access.permissions.in_namespace(namespace).readable
+
+    def has_null_queued(self) -> bool:
+        """Returns whether a null invalidation is queued, which makes the invalidation of single keys needless."""
+        return self._collecting is not None and self._collecting.is_null
+
     def invalidate(self, key: DatabaseKey) -> None:
         """Queues the invalidation of `key`, unless the client may not read it."""
         self.forget_own_value(key)
-        if not (self.is_confirmed and self.client.access.may_receive(*key)):
+        if self.has_null_queued() or not (self.is_confirmed and self.client.access.may_receive(*key)):
             return
         message = self._collecting = self._collecting or _Invalidation()
         if message.held_bytes >= MESSAGE_BYTES_MAX:
@@ -126,7 +139,7 @@ class TrackingClient:
 
     def invalidate_all(self) -> None:
         """Queues the null invalidation, which tells the client to drop all its copies."""
-        self._own_values.clear()
+        self.forget_own_values()
         if self.is_confirmed:
             self._collecting = self._collecting or _Invalidation()
             self._collecting.is_null = True

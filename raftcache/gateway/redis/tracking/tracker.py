@@ -15,6 +15,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
+from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.execution.command_table import CommandTable, Needs, RedisCommand
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import OK, keyword
@@ -202,12 +203,27 @@ class Tracker:
             part = changes[at : at + AT_ONCE_MAX]
             for change in part:
                 yield from self._invalidate((namespace, change.key), change)
-            for tracking in list(self._broadcasts):
-                for change in part:
-                    key = namespace, change.key
-                    if change.key.startswith(tracking.options.prefixes) and not tracking.is_own_change(key, change):
-                        tracking.invalidate(key)
-                yield
+            yield from self._broadcast(namespace, part)
+            yield
+        return None
+
+    def _broadcast(self, namespace: str, changes: list[Change]) -> Steps:
+        """Invalidates the keys of `changes` for the clients with BCAST, and yields after each that may read in
+        `namespace`. The keys are matched once for all clients with the same prefixes and rights.
+        """
+        matches: dict[tuple[tuple[bytes, ...], PrefixSet], list[Change]] = {}
+        for tracking in [each for each in self._broadcasts if each.readable_in(namespace).ranges]:
+            if tracking.has_null_queued():
+                tracking.forget_own_values()
+            else:
+                group = prefixes, readable = tracking.options.prefixes, tracking.readable_in(namespace)
+                if group not in matches:
+                    matches[group] = [
+                        each for each in changes if each.key.startswith(prefixes) and readable.contains(each.key)
+                    ]
+                for change in matches[group]:
+                    if not tracking.is_own_change((namespace, change.key), change):
+                        tracking.invalidate((namespace, change.key))
             yield
         return None
 
@@ -233,7 +249,7 @@ class Tracker:
         changes may have been missed. It yields after each.
         """
         for tracking in [*readers, *self._broadcasts]:
-            if tracking.reader and tracking.client.access.permissions.in_namespace(namespace).readable.ranges:
+            if tracking.reader and tracking.readable_in(namespace).ranges:
                 self._invalidate_all(tracking)
             yield
         return None

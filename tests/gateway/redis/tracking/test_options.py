@@ -2,8 +2,10 @@
 
 import socket
 from dataclasses import replace
+from types import SimpleNamespace
 
 from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
+from raftcache.gateway.redis.execution.pacing import run_at_once
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
 from tests.framework.auth import prefix_role
@@ -186,3 +188,20 @@ def test_the_check_for_overlaps_compares_each_prefix_once() -> None:
     prefixes = tuple(CountingBytes(b"%03d" % number) for number in range(PREFIXES_MAX))
     assert prefixes == _merge_prefixes(prefixes[::2], existing=prefixes[1::2])
     assert 1 == max(each.comparisons for each in prefixes)
+
+
+def test_idle_bcast_clients_add_no_work_for_each_change() -> None:
+    """They have no right in the database, a null invalidation queued, or the prefixes and rights of another client."""
+    servers = SecuredServers()
+    reader = CachingWire(servers.signed_in("ada", prefix_role(b"a")), "BCAST")
+
+    def comparisons() -> int:
+        key = CountingBytes(b"k")
+        run_at_once(reader.wire.connection.client.tracker._on_changes("redis-0", [SimpleNamespace(key=key)]))
+        return key.comparisons
+
+    alone = comparisons()
+    CachingWire(servers.signed_in("eve", prefix_role(b"", namespace="redis-1")), "BCAST")
+    CachingWire(servers.signed_in("ada"), "BCAST")
+    CachingWire(servers.signed_in("root"), "BCAST").wire.connection.client.tracking.invalidate_all()
+    assert 0 < alone == comparisons()
