@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.execution.command_table import CommandTable, Needs, RedisCommand
+from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import OK, keyword
 from raftcache.gateway.redis.state.client_state import ClientState
@@ -166,7 +167,8 @@ class Tracker:
             command = self._commands.find(arguments)
             names = command.keys(arguments) if command.writes else []
             work += len(names) or 1
-            if work > AT_ONCE_MAX:
+            # A tracking writer gets the limit of a commit, which takes longer to apply than its keys take here.
+            if work > (AT_ONCE_MAX if writer is None else CALL_KEYS_MAX):
                 if writer is not None:
                     self._invalidate_all(writer)
                 return

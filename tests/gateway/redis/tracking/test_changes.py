@@ -219,3 +219,15 @@ def test_no_copy_stays_stale_after_random_writes_and_partitions(seed: int) -> No
 def test_the_copies_of_a_client_without_tracking_stay_stale() -> None:
     """The canary of the test above."""
     assert stale_copies(0, tracks=False)
+
+
+def test_a_large_write_invalidates_only_its_own_keys() -> None:
+    """The writer is told with the reply, and its other keys stay tracked."""
+    servers = RedisServers(1)
+    writer = CachingWire(servers.connect(servers.nodes[1]))
+    writer.call("MGET other {k}299")
+    writer.wire.connection.client.tracker._feeds["redis-0"]._busy = True
+    writer.call("MSET" + "".join(f" {{k}}{number} 1" for number in range(300)))
+    assert [b"{k}299"] == writer.take(0)
+    writer.call("SET other 1")
+    assert [b"other"] == writer.take(0)
