@@ -4,7 +4,7 @@ Rules of this file:
 - A key enters the table before its read is sent, and the read is linearizable. So a live feed reports every change that
   the read has not seen. A key that is read while its feed is not live is invalidated right behind the reply.
 - A write through this node's Redis ports invalidates its keys with its reply, so that a client reads its own writes. That
-  only saves time: the feed reports the write too.
+  only saves time: the feed reports the write too. Keys that a script does not declare are left to the feed.
 - A feed reports an expired key only when it is removed, which can take minutes. So a key is also invalidated when the
   TTL ends that it had when it was read.
 - While no client tracks, there is no feed and no timer.
