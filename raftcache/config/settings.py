@@ -784,7 +784,8 @@ class RedisSection:
         1 << 20,
         1 << 30,
         description="The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key "
-        "takes about 600 bytes. Beyond the limit, the least recently read keys are invalidated.",
+        "takes about 800 bytes. Beyond the limit, the least recently read keys of the user who holds the most "
+        "memory are invalidated.",
     )
     slowlog_threshold_us: int = _duration_us(
         100_000,

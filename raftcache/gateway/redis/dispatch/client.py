@@ -182,10 +182,12 @@ class RedisClient(ClientState):
         if tracking is not None:
             self.tracker.disable(tracking)
 
-    def before_send(self, command: RedisCommand[Any], arguments: list[bytes]) -> None:
-        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard."""
+    def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
+        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard. It may be
+        a part of a command such as MGET. `key_count` is the number of keys of the whole command.
+        """
         if self.tracking is not None:
-            self.tracker.before_send(self.tracking, command, arguments)
+            self.tracker.before_send(self.tracking, command, arguments, key_count)
 
     def refresh_access(self) -> bool:
         """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked.
@@ -352,7 +354,7 @@ class RedisClient(ClientState):
             self._exclusive, self._exclusive_call, self._exclusive_wait = pending, call, wait
             self._maybe_run_exclusive()
         elif len(call.keys) == 1 and (command.native_op is not None or command.split is None):
-            self.before_send(command, call.arguments)
+            self.before_send(command, call.arguments, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
             return self._start_multi_slot(call, pending)

@@ -110,12 +110,14 @@ class MultiSlotRequest:
         for call in self._calls:
             split, step = call.command.split, call.command.key_positions[2]
             if split is None:
+                self._client.before_send(call.command, call.arguments, len(call.keys))
                 self._add(parts, call.slot_of(call.keys[0] if call.keys else anywhere), call.command, call.arguments)
                 yield
                 continue
             each = self._table.commands[split.per_key_command]
             for at in range(1, len(call.arguments), step):
                 piece = [split.per_key_command, *call.arguments[at : at + step]]
+                self._client.before_send(each, piece, len(call.keys))
                 self._add(parts, call.slot_of(piece[1]), each, piece)
                 yield
         self._awaited = len(parts)
@@ -140,7 +142,6 @@ class MultiSlotRequest:
         """Appends a command to the request in `parts` that will go to `slot`, creating that if necessary,
         and reserves the position of the command's reply.
         """
-        self._client.before_send(command, arguments)
         part = parts.get(slot)
         if part is None:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)

@@ -132,8 +132,10 @@ class ClientState:
         """Returns whether a command that began by the monotonic `time_ns`, other than a blocking one, is unfinished."""
         return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self._pending)
 
-    def before_send(self, command: RedisCommand[Any], arguments: list[bytes]) -> None:
-        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard."""
+    def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
+        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard. It may be
+        a part of a command such as MGET. `key_count` is the number of keys of the whole command.
+        """
         raise NotImplementedError
 
     def check_rights_again(self, commands: list[list[bytes]]) -> None:

@@ -130,8 +130,8 @@ class TrackingClient:
         if self.has_null_queued() or not (self.is_confirmed and self.client.access.may_receive(*key)):
             return
         message = self._collecting = self._collecting or _Invalidation()
-        if message.held_bytes >= MESSAGE_BYTES_MAX:
-            message.is_null = True
+        if message.held_bytes + len(key[1]) > MESSAGE_BYTES_MAX:
+            self.invalidate_all()
         elif key not in message.keys:
             message.keys[key] = None
             message.held_bytes += QUEUED_KEY_BYTES + len(key[1])

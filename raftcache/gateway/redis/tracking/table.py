@@ -9,11 +9,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
+from raftcache.ids import NO_USER, UserId
 
-KEY_BYTES: Final = 512
-"""The memory of an entry without its key and its readers: a tuple, a set, an object and places in two tables."""
-READER_BYTES: Final = 64
-"""The memory of one reader in an entry. A set has up to four slots of 16 bytes for each member."""
+KEY_BYTES: Final = 704
+"""The memory of one user's entry without its key and its readers: a tuple, a set, a dict, an object and places in tables."""
+READER_BYTES: Final = 96
+"""The memory of one reader in an entry: its places in a set and in a dict."""
+USERS_PER_EVICTION: Final = 16
+"""How many users one eviction compares on average. With more users, several evictions share one search for the largest."""
 EXPIRY_PERIOD_NS: Final = 100 * NS_PER_MS
 """The resolution of expiry times. It is one Raft tick, at which leaders remove expired keys too."""
 
@@ -23,10 +26,18 @@ DatabaseKey = tuple[str, bytes]
 
 @dataclass(slots=True)
 class _TrackedKey:
-    """The readers of one key, and the number of the period of `EXPIRY_PERIOD_NS` by which it has expired, or 0."""
+    """The readers of one key with their users, and the period of `EXPIRY_PERIOD_NS` by which it has expired, or 0."""
 
-    readers: set[int]
+    readers: dict[int, UserId]
     expiry_period: int = 0
+
+
+@dataclass(slots=True)
+class _UserKeys:
+    """The keys that one user's readers have read, least recently read first, each with those readers, and their memory."""
+
+    readers: OrderedDict[DatabaseKey, set[int]]
+    held_bytes: int = 0
 
 
 class TrackingTable:
@@ -36,8 +47,13 @@ class TrackingTable:
         self.held_bytes = 0
         self.item_count = 0
         """The number of pairs of a key and a reader."""
-        self._keys: OrderedDict[DatabaseKey, _TrackedKey] = OrderedDict()
-        """The entries, least recently read first. Invariant: each has a reader."""
+        self._keys: dict[DatabaseKey, _TrackedKey] = {}
+        """The entries. Invariant: each has a reader."""
+        self._users: dict[UserId, _UserKeys] = {}
+        """The same keys and readers by user. Invariant: each user has a key."""
+        self._largest_user: UserId = NO_USER
+        """The user who held the most memory at the last search, which is repeated after `_evictions_left` evictions."""
+        self._evictions_left = 0
         self._expiring: dict[int, dict[DatabaseKey, None]] = {}
         """The keys with a TTL, by `_TrackedKey.expiry_period`. Invariant: no period is empty."""
         self._next_period = 0
@@ -51,16 +67,22 @@ class TrackingTable:
         entry = self._keys.get(key)
         return [] if entry is None else list(entry.readers)
 
-    def add(self, key: DatabaseKey, reader: int) -> None:
-        """Records that `reader` reads `key`, which becomes the most recently read key."""
-        entry = self._keys.get(key)
-        if entry is None:
-            entry = self._keys[key] = _TrackedKey(set())
-            self.held_bytes += KEY_BYTES + len(key[1])
-        self._keys.move_to_end(key)
-        if reader not in entry.readers:
-            entry.readers.add(reader)
-            self.held_bytes += READER_BYTES
+    def add(self, key: DatabaseKey, reader: int, user: UserId) -> None:
+        """Records that `reader`, a client of `user`, reads `key`, which becomes that user's most recently read key."""
+        if key not in self._keys:
+            self._keys[key] = _TrackedKey({})
+        # If the reader has read the key as another user, it stays counted for that one.
+        user = self._keys[key].readers.setdefault(reader, user)
+        if user not in self._users:
+            self._users[user] = _UserKeys(OrderedDict())
+        own = self._users[user]
+        if key not in own.readers:
+            own.readers[key] = set()
+            self._charge(own, KEY_BYTES + len(key[1]))
+        own.readers.move_to_end(key)
+        if reader not in own.readers[key]:
+            own.readers[key].add(reader)
+            self._charge(own, READER_BYTES)
             self.item_count += 1
 
     def remove(self, key: DatabaseKey, reader: int) -> bool:
@@ -68,25 +90,38 @@ class TrackingTable:
         entry = self._keys.get(key)
         if entry is None or reader not in entry.readers:
             return False
-        entry.readers.remove(reader)
-        self._on_reader_removed(key, entry)
-        return True
-
-    def pop_oldest(self) -> tuple[DatabaseKey, int]:
-        """Removes one reader of the least recently read key, and returns both. The table must not be empty."""
-        key, entry = next(iter(self._keys.items()))
-        reader = entry.readers.pop()
-        self._on_reader_removed(key, entry)
-        return key, reader
-
-    def _on_reader_removed(self, key: DatabaseKey, entry: _TrackedKey) -> None:
-        """Stops counting a reader that was taken from `entry`, and removes the entry if that was its last."""
-        self.held_bytes -= READER_BYTES
+        user = entry.readers.pop(reader)
+        own = self._users[user]
+        own.readers[key].discard(reader)
+        self._charge(own, -READER_BYTES)
         self.item_count -= 1
+        if not own.readers[key]:
+            del own.readers[key]
+            self._charge(own, -KEY_BYTES - len(key[1]))
+        if not own.readers:
+            del self._users[user]
         if not entry.readers:
             self._clear_expiry(key, entry)
             del self._keys[key]
-            self.held_bytes -= KEY_BYTES + len(key[1])
+        return True
+
+    def evict(self) -> tuple[DatabaseKey, int]:
+        """Removes one reader of the least recently read key of the user who holds the most memory, and returns the key
+        and the reader. The table must not be empty.
+        """
+        if not self._evictions_left or self._largest_user not in self._users:
+            self._largest_user = max(self._users, key=lambda user: self._users[user].held_bytes)
+            self._evictions_left = 1 + len(self._users) // USERS_PER_EVICTION
+        self._evictions_left -= 1
+        key, readers = next(iter(self._users[self._largest_user].readers.items()))
+        reader = readers.pop()
+        self.remove(key, reader)
+        return key, reader
+
+    def _charge(self, own: _UserKeys, size: int) -> None:
+        """Adds `size` bytes, which may be negative, to the memory of one user's keys and of the table."""
+        own.held_bytes += size
+        self.held_bytes += size
 
     def set_expiry(self, key: DatabaseKey, *, ttl_ms: int, now_ns: int) -> None:
         """Records that `key` expires in `ttl_ms`, unless it is not in the table or has an earlier expiry there."""

@@ -3,6 +3,7 @@
 Rules of this file:
 - A key enters the table before its read is sent, and the read is linearizable. So a live feed reports every change that
   the read has not seen. A key that is read while its feed is not live is invalidated right behind the reply.
+  So are very long keys, and those of a command with more keys than a slot accepts, which would fill the table.
 - A write through this node's Redis ports invalidates its keys with its reply, so that a client reads its own writes. That
   only saves time: the feed reports the write too. Keys that a script does not declare are left to the feed.
 - A feed reports an expired key only when it is removed, which can take minutes. So a key is also invalidated when the
@@ -18,7 +19,7 @@ from typing import Any, Final
 from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.execution.command_table import CommandTable, Needs, RedisCommand
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LONG_KEY_BYTES, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import OK, keyword
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
@@ -113,8 +114,12 @@ class Tracker:
         feed.readers[tracking] = None
         return feed.is_starting()
 
-    def before_send(self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes]) -> None:
-        """Enters the keys of a tracking client's read into the table. It must be called before the command is sent."""
+    def before_send(
+        self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes], key_count: int
+    ) -> None:
+        """Enters the keys of a tracking client's read into the table. It must be called before the command is sent.
+        It may be a part of a command such as MGET. `key_count` is the number of keys of the whole command.
+        """
         namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is Needs.EVAL
         if not tracking.reader:
             return
@@ -127,13 +132,13 @@ class Tracker:
         reads_unnamed_keys = command.reads_any_key_if is not None and command.reads_any_key_if(arguments)
         for name in command.keys(arguments):
             key = namespace, name
-            if reads_unnamed_keys or not feed.is_live:
+            if reads_unnamed_keys or not feed.is_live or key_count > CALL_KEYS_MAX or len(name) > LONG_KEY_BYTES:
                 tracking.invalidate(key)
                 continue
             tracking.forget_own_value(key)
-            self.table.add(key, tracking.reader)
+            self.table.add(key, tracking.reader, tracking.client.access.permissions.user_id)
             while self.table.held_bytes > self._env.settings.tracking_bytes_max:
-                self._notify(*self.table.pop_oldest())
+                self._notify(*self.table.evict())
 
     def on_ttl_read(self, client: ClientState, commands: list[list[bytes]], ttl_ms: int) -> None:
         """Schedules the invalidation of the keys of `commands`, of which the first expires in `ttl_ms`."""
@@ -292,7 +297,7 @@ class Tracker:
         for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
             yield from self._invalidate(key, None)
         while len(self.table) and not self.clients:
-            self.table.pop_oldest()
+            self.table.evict()
             yield
         return None
 

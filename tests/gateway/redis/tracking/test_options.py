@@ -5,7 +5,8 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
-from raftcache.gateway.redis.execution.pacing import run_at_once
+from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
+from raftcache.gateway.redis.execution.pacing import LONG_KEY_BYTES, run_at_once
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
 from tests.framework.auth import prefix_role
@@ -149,7 +150,7 @@ def test_invalidations_are_not_redirected_to_another_user() -> None:
 
 def test_the_table_is_bounded_and_ends_with_the_last_client() -> None:
     """The least recently read key is invalidated, and nothing is left of tracking afterwards."""
-    reader, writer = reader_and_writer(tracking_bytes_max=1200)
+    reader, writer = reader_and_writer(tracking_bytes_max=1700)
     servers, client = writer.servers, reader.wire.connection.client
     reader.call("SET a 1 EX 900", "GET a", "GET b", "GET a", "GET c")
     assert [b"b"] == reader.take()
@@ -205,3 +206,25 @@ def test_idle_bcast_clients_add_no_work_for_each_change() -> None:
     CachingWire(servers.signed_in("ada"), "BCAST")
     CachingWire(servers.signed_in("root"), "BCAST").wire.connection.client.tracking.invalidate_all()
     assert 0 < alone == comparisons()
+
+
+def test_a_full_table_evicts_the_keys_of_the_largest_user() -> None:
+    """Another user keeps its older keys, including one that both have read."""
+    servers = SecuredServers(settings=replace(LONG_DEADLINE, tracking_bytes_max=5000))
+    small, large = (CachingWire(servers.signed_in(user, prefix_role(b""))) for user in ("ada", "eve"))
+    small.call("MGET a b")
+    large.call("MGET b c d e f g")
+    assert [[], [b"b", b"c"]] == [small.take(), large.take(0)]
+    large.call("SET b 1")
+    assert [[b"b"], []] == [small.take(), large.take(0)]
+
+
+def test_huge_reads_are_invalidated_instead_of_tracked() -> None:
+    """They evict nothing, not even the keys of the same user."""
+    reader, other = reader_and_writer(tracking_bytes_max=1700)
+    huge, long_key = CachingWire(other), bytes(LONG_KEY_BYTES + 1)
+    reader.call("GET k")
+    huge.call([b"GET", long_key])
+    assert [[], [long_key]] == [reader.take(), huge.take(0)]
+    huge.call("EXISTS a b" + " c" * CALL_KEYS_MAX)
+    assert ([], {b"a", b"b", b"c"}) == (reader.take(), set(huge.take(0)))
