@@ -30,6 +30,8 @@ class CachedSlots:
         self.recorded: set[Slot] = set()
         """The slots that this leader has recorded, and in which it may therefore grant copies."""
         self.is_proposing = False
+        self.has_failed = False
+        """Whether a proposal has failed since the last tick. Another at once could be refused in a busy loop."""
         self._is_confirmed = not self.inherited
         """Whether the log's last record is known to have exactly the slots `recorded`."""
         self._inherited_ms = ownership.delegation_ms
@@ -37,8 +39,9 @@ class CachedSlots:
         self._shard = ownership.shard
         self._proposals = proposals
 
-    def maybe_end_grace_period(self, now_ns: int) -> None:
-        """Empties `inherited` if no client of an earlier leader can still answer reads from its cache."""
+    def tick(self, now_ns: int) -> None:
+        """Resets `has_failed`, and empties `inherited` if no client of an earlier leader can still use its cache."""
+        self.has_failed = False
         if now_ns >= self._grace_ends_ns:
             self.inherited.clear()
             self._inherited_ms = 0
@@ -55,8 +58,8 @@ class CachedSlots:
         proposed = self.inherited.union(slots)
 
         def on_outcome(outcome: Result | RaftCacheError) -> None:
-            self.is_proposing = False
-            if not isinstance(outcome, RaftCacheError):
+            self.is_proposing, self.has_failed = False, isinstance(outcome, RaftCacheError)
+            if not self.has_failed:
                 self.recorded, self._is_confirmed = proposed, True
             done()
 

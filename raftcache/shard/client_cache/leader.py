@@ -318,9 +318,9 @@ class CacheLeader:
 
     def _record_slots(self, slots: set[Slot]) -> None:
         """Proposes `slots` as the replicated list of slots with cached keys, unless it has just these, another such
-        proposal is in flight, or the log has no space.
+        proposal is in flight or has just failed, or the log has no space.
         """
-        if not (self.slots.is_proposing or self.slots.is_exactly(slots)):
+        if not (self.slots.is_proposing or self.slots.has_failed or self.slots.is_exactly(slots)):
             if self._machine.is_open and not self._context.space.delete_refusal(self.replica):
                 self.slots.propose(slots, self._duration_ms, self._retry_unrecorded)
 
@@ -363,7 +363,7 @@ class CacheLeader:
                 copies.end(delegation, "lapsed", now_ns)
                 copies.remove(delegation, now_ns)
         copies.forget_cooldowns(now_ns)
-        self.slots.maybe_end_grace_period(now_ns)
+        self.slots.tick(now_ns)
         self.gate.tick(now_ns)
         self._confirm_leadership(now_ns)
         if not self.slots.inherited and (now_ns >= self._shrink_at_ns or not copies.delegations):

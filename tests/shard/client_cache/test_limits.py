@@ -57,3 +57,16 @@ def test_the_metrics_get_the_whole_wait_of_a_write_that_is_retried() -> None:
         node.nodes.put(node, b"k", stamp=SessionStamp(session, sequence, sequence))
         node.nodes.tick()
     assert [1_900_000_000] == waits_ns
+
+
+def test_a_refused_record_of_the_slots_is_not_proposed_again_in_a_busy_loop() -> None:
+    """A second transfer is asked for during the first, when Raft refuses all proposals."""
+    nodes = InProcessCluster(3)
+    leader = nodes.lead()
+    client, target = SteppedCachingClient(leader).hold(b"k"), next(node for node in nodes if node is not leader)
+    nodes.isolate(target)
+    leader.engine.leader_transfers.transfer(leader.replica(), target.replica().replica_id)
+    nodes.tick(3)
+    client.step()
+    leader.engine.leader_transfers.transfer(leader.replica(), target.replica().replica_id)
+    assert not all(leader.scheduler.step() for _ in range(100))
