@@ -12,6 +12,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
@@ -70,6 +72,8 @@ class CheckpointChecker:
 
     def on_damage_found(self, path: str, reason: str) -> None:
         """Checks that a fault has damaged the database file at `path`, which the node has found damaged."""
+        if reason.endswith(os.strerror(errno.EIO)):
+            return  # A simulated disk fails a read only if a fault tells it to.
         if path.endswith(f"/{DATA_FILE}") and not self._was_damaged(parent_of(parent_of(path))):
             self.fail("checkpoint", f"no fault has damaged {path}, and yet {reason}")
 
