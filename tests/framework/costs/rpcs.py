@@ -5,9 +5,11 @@ its repeated fields at their longest.
 An RPC whose cost depends on the stored data, or that combines operations, also has a function in `SPECIAL`.
 """
 
+import os
 import socket
+import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -28,7 +30,7 @@ from raftcache.server.http.server import CONNECTIONS_MAX, HEAD_BYTES_MAX
 from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.tables.changes import DATA_BYTES_MAX
-from raftcache.v1 import kv_pb2, watch_pb2
+from raftcache.v1 import cache_pb2, kv_pb2, watch_pb2
 from tests.framework.processes.cluster import Node
 
 LIMITS = LimitsSection()
@@ -104,7 +106,7 @@ class Caller:
         )
         return GetMessageClass(METHODS[method].output_type).FromString(response)
 
-    def stream(self, method: str, messages: Sequence[bytes], *, gzip: bool = False) -> Any:
+    def stream(self, method: str, messages: Iterable[bytes], *, gzip: bool = False) -> Any:
         """Begins a call of any kind, which the result's `cancel` ends. The result iterates over the responses."""
         compression = grpc.Compression.Gzip if gzip else None
         begin = self.channel.stream_stream(path_of(method))
@@ -420,6 +422,31 @@ def _watch(caller: Caller) -> Iterator[Load]:
     yield Load(f"{method}: the largest revision", partial(watch_revoke, _lease_of_large_values(caller, leased)))
 
 
+def _cache(caller: Caller) -> Iterator[Load]:
+    method, keys = "KvService/Cache", [b"{cached}%0440d" % number for number in range(512)]
+
+    def fetch_and_write(streams: int, fetched: list[bytes]) -> Counter[str]:
+        """Fetches the keys on each stream, acknowledges nothing, and writes `keys` when each has had a response."""
+        done, shard = threading.Event(), caller.call("KvService/TimeToLive", key=fetched[0]).header.shard
+
+        def requests() -> Iterator[bytes]:
+            yield encoded(method, hello={"token": os.urandom(16)})
+            yield encoded(method, delegation=1, shard=shard, fetch=fetched)
+            done.wait(TIMEOUT_SECONDS)
+
+        calls = [caller.stream(method, requests()) for _ in range(streams)]
+        notices = Counter(cache_pb2.CacheResponse.FromString(next(call)).WhichOneof("notice") for call in calls)
+        caller.call("KvService/Batch", operations=[{"put": {"key": key, "value": b"v"}} for key in keys])
+        done.set()
+        for call in calls:
+            call.cancel()
+        return notices
+
+    streams = caller.sizes.calls // 5
+    yield Load(f"{method}: a write of many copies", partial(fetch_and_write, streams, keys), expected="copy")
+    yield Load(f"{method}: large values", partial(fetch_and_write, streams, caller.large_keys[:512]), expected="copy")
+
+
 def _of_this_node(method: str, fields: Callable[[int], dict[str, Any]], caller: Caller) -> Iterator[Load]:
     node = caller.call("AdminService/GetCluster").nodes[0].node
     yield caller.repeated("many for this node", method, **fields(node))
@@ -434,6 +461,7 @@ SPECIAL: dict[str, Callable[[Caller], Iterator[Load]]] = {
     "KvService/Batch": partial(_batches, "KvService/Batch"),
     "KvService/Pipeline": partial(_batches, "KvService/Pipeline"),
     "KvService/Watch": _watch,
+    "KvService/Cache": _cache,
     "AdminService/ExamineNode": partial(
         _of_this_node, "AdminService/ExamineNode", lambda node: {"node": node, "metrics": True}
     ),
