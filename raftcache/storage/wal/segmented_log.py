@@ -294,14 +294,15 @@ class SegmentedLog:
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Creates a spare segment (the empty file in which the WAL continues next) unless there is one.
+        """Creates a spare segment (the empty file in which the WAL continues next) if there is none. It also does
+        while the log is `full`, because only a new segment shows that the disk has space again.
 
         It may run in a thread.
 
         Raises: `StorageFull`, and sets `full`.
         """
         with self._creating:
-            if not self.spares:
+            if self.full or not self.spares:
                 self._add_spare()
 
     def delete_before(self, number: int) -> None:

@@ -567,11 +567,11 @@ class Wal:
 
     @property
     def wants_spare(self) -> bool:
-        """Whether there is no preallocated spare segment.
+        """Whether there is no preallocated spare segment, or the log is `full` and another would show that it has space.
 
         The caller should then run `preallocate`, preferably in a thread.
         """
-        return not self._tail.spares
+        return not self._tail.spares or self._tail.full
 
     @property
     def is_low_on_space(self) -> bool:
@@ -586,7 +586,7 @@ class Wal:
         return not self._tail.spares and not self._tail.full and self.is_low_on_space
 
     def preallocate(self) -> None:
-        """Creates an empty spare segment unless there is one.
+        """Creates an empty spare segment if `wants_spare` holds.
 
         It takes up to tens of milliseconds, and may run in a thread.
 

@@ -102,6 +102,21 @@ def test_a_full_disk_refuses_to_allocate_ahead_and_the_log_goes_on_in_its_space(
     assert not wal.full
 
 
+def test_a_log_that_became_full_beside_its_spare_notices_new_space() -> None:
+    """The refused write needs more than the spare, so that is never used up, and would never be replaced."""
+    machine = simulated_machine()
+    wal, backlog = started(machine), [write(1, entries(1, 400, 1, 500))]
+    wal.preallocate()
+    disk_of(machine).capacity_bytes = 0
+    with pytest.raises(StorageFull):
+        wal.write(backlog)
+    disk_of(machine).capacity_bytes = None
+    assert wal.wants_spare
+    wal.preallocate()
+    wal.write(backlog)
+    assert (False, 399) == (wal.full, wal.log(R1).last_index())
+
+
 @pytest.mark.parametrize("spares", [0, 1])
 def test_a_write_without_space_is_refused_as_a_whole(spares: int) -> None:
     """A write for which not all segments can be allocated changes neither the log, nor its index, nor the hard
