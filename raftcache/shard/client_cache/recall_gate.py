@@ -270,5 +270,7 @@ class RecallGate:
 
 
 def _affects(written: WrittenNamespaces, delegation: Delegation) -> bool:
-    """Returns whether the namespace from which the client of `delegation` caches keys is among those `written`."""
+    """Returns whether a write of whole namespaces, such as a flush, changes the keys that one client may cache.
+    `delegation` names the namespace of those keys.
+    """
     return written.kept.get(delegation.namespace) != delegation.namespace_name

@@ -57,7 +57,9 @@ class TrackingClient:
     """The state of CLIENT TRACKING for one Redis client. It collects the client's invalidations and sends them."""
 
     def __init__(self, client: ClientState, connected: dict[int, ClientState], options: TrackingOptions) -> None:
-        """Creates the state for `client`. `connected` has the clients of the node by id, to which it may redirect."""
+        """Creates the CLIENT TRACKING state of a Redis client. `connected` has all Redis clients of the node by id,
+        because the option REDIRECT sends this client's invalidations to one of them.
+        """
         self.client = client
         self.options = options
         self.reader = 0

@@ -97,7 +97,7 @@ class Tracker:
         tracking.end()
 
     def _renumber(self, tracking: TrackingClient) -> None:
-        """Gives a client a new number in the table, which voids all its entries there."""
+        """Forgets which keys a Redis client has read, by replacing the number under which its reads are recorded."""
         self._readers.pop(tracking.reader, None)
         tracking.reader = next(self._reader_numbers)
         self._readers[tracking.reader] = tracking
@@ -262,7 +262,7 @@ class Tracker:
         return None
 
     def _invalidate_all(self, tracking: TrackingClient) -> None:
-        """Queues the null invalidation for a client, and voids its entries in the table."""
+        """Queues the message that tells a Redis client to empty its cache, and forgets which keys it has read."""
         self._renumber(tracking)
         tracking.invalidate_all()
 

@@ -162,7 +162,7 @@ class _KillFilter:
     local_address: str | None = None
     user: str | None = None
     opened_by_ns: int | None = None
-    """The monotonic time by which the connection must have been opened, for MAXAGE."""
+    """For CLIENT KILL MAXAGE, only connections that were opened by this monotonic time match. None means any age."""
     skips_caller: bool = True
 
     def matches(self, client: ClientState) -> bool:
