@@ -169,6 +169,13 @@ ALERTS = (
         minutes=5,
     ),
     Alert(
+        "BackupOverdue",
+        "The last good backup is too old for its schedule.",
+        "backup.md",
+        f"(max by (job) ({names.BACKUP_DEADLINE.name}) > 0) < time()",
+        minutes=5,
+    ),
+    Alert(
         "ChangeStuck",
         "A change of the cluster makes no progress.",
         "stuck-change.md",

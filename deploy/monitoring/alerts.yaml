@@ -162,6 +162,15 @@ groups:
         annotations:
           summary: "A certificate expires within 14 days."
           runbook_url: docs/operating/certificates.md
+      - alert: RaftcacheBackupOverdue
+        expr: >-
+          (max by (job) (raftcache_backup_deadline_timestamp_seconds) > 0) < time()
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last good backup is too old for its schedule."
+          runbook_url: docs/operating/backup.md
       - alert: RaftcacheChangeStuck
         expr: >-
           max by (job) (raftcache_jobs_stalled) > 0

@@ -10,6 +10,7 @@ machine decides which slots the shard owns, and a Raft group's log decides who i
 - `settings`: the cluster-wide settings that `raftcache cluster set` changes.
 - `namespaces`: the list of namespaces, with their limits.
 - `jobs`: the record of one change of the cluster, such as a replica move or a decommission.
+- `backup_status`: when the last good backup was made, and when the next one is overdue.
 - `restore`: the job that restores a backup, and its stages.
 - `shard_change`: the membership change that one shard has in progress.
 - `placement`: the rules that choose a node for a replica, by host, zone and rack.

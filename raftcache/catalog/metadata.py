@@ -24,6 +24,7 @@ from itertools import pairwise
 from msgspec import Struct, convert, json, structs
 
 from raftcache.auth.table import AuthTable
+from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.jobs import Job, JobState, with_ended_job
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
 from raftcache.catalog.placement import Locality, place_groups, voters_possible
@@ -175,6 +176,7 @@ class ClusterMetadata:
     """The open jobs and the most recently ended ones, by id. A job is the record of one change of the cluster."""
     auth: AuthTable = field(default_factory=AuthTable)
     """The users, roles and tokens, and whether access control is on. It holds hashes of secrets: never show it whole."""
+    backup_status: BackupStatus = field(default_factory=BackupStatus)
 
     @property
     def restore_job(self) -> Job | None:
@@ -277,6 +279,7 @@ class ClusterMetadata:
             jobs=[self.jobs[job_id] for job_id in sorted(self.jobs)],
             namespaces=StoredNamespaces.from_list(self.namespaces) if self.namespaces.epoch else None,
             auth=self.auth,
+            backup_status=self.backup_status,
         )
         return json.encode(document, order="deterministic")
 
@@ -310,6 +313,7 @@ class ClusterMetadata:
             namespaces=document.namespaces.to_list() if document.namespaces else initial_namespaces(),
             jobs={job.id: job for job in document.jobs},
             auth=document.auth,
+            backup_status=document.backup_status,
         )
 
 
@@ -337,6 +341,7 @@ class _Document(_Header):
     namespaces: StoredNamespaces | None
     """The list of namespaces, or None while it is that of a new cluster."""
     auth: AuthTable
+    backup_status: BackupStatus = BackupStatus()
 
 
 # --- Changes of the document ---------------------------------------------------------------------------------------

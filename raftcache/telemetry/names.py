@@ -527,6 +527,17 @@ WATCH_HISTORY_BYTES = _gauge(
 BACKUP_SENT_BYTES = _scraped_counter(
     "raftcache_backup_sent_bytes_total", "Compressed bytes that backups have read from this node."
 )
+BACKUP_LAST_SUCCESS = _gauge(
+    "raftcache_backup_last_success_timestamp_seconds",
+    "When the cluster's last good backup began, in seconds since 1970; 0 if there was none.",
+)
+BACKUP_INTERVAL = _gauge(
+    "raftcache_backup_interval_seconds", "The expected time between two backups; 0 if none are expected."
+)
+BACKUP_DEADLINE = _gauge(
+    "raftcache_backup_deadline_timestamp_seconds",
+    "When the next backup is overdue, in seconds since 1970; 0 if none is expected.",
+)
 
 # Event-loop lag causes nearly all missed heartbeats of a Python server.
 # 5 ms is what the benchmark allows under load; a bucket ends there, so that it can be told from the metric.

@@ -110,6 +110,9 @@ class NodeSample:
     watchers_compacted: int = 0
     watch_history_bytes: int = 0
     backup_sent_bytes: int = 0
+    backup_last_success_ms: int = 0
+    backup_interval_ms: int = 0
+    backup_deadline_ms: int = 0
     log_lines_lost: int = 0
     auth_enabled: bool = False
     auth_table_age_seconds: float = 0.0

@@ -2330,6 +2330,56 @@ class CopyAuthTableResponse(_message.Message):
 Global___CopyAuthTableResponse: _TypeAlias = CopyAuthTableResponse  # noqa: Y015
 
 @_typing.final
+class ReportBackupRequest(_message.Message):
+    """Changes what the cluster knows about its backups. An absent field changes nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    INTERVAL_MS_FIELD_NUMBER: _builtins.int
+    age_ms: _builtins.int
+    """A backup has succeeded that began this many milliseconds ago."""
+    interval_ms: _builtins.int
+    """The expected time between two backups, from a second to a year; 0 = none are expected."""
+    def __init__(
+        self,
+        *,
+        age_ms: _builtins.int | None = ...,
+        interval_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_interval_ms", b"_interval_ms", "age_ms", b"age_ms", "interval_ms", b"interval_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_interval_ms", b"_interval_ms", "age_ms", b"age_ms", "interval_ms", b"interval_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
+    _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
+    _WhichOneofReturnType__interval_ms: _TypeAlias = _typing.Literal["interval_ms"]  # noqa: Y015
+    _WhichOneofArgType__interval_ms: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__age_ms) -> _WhichOneofReturnType__age_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__interval_ms) -> _WhichOneofReturnType__interval_ms | None: ...
+
+Global___ReportBackupRequest: _TypeAlias = ReportBackupRequest  # noqa: Y015
+
+@_typing.final
+class ReportBackupResponse(_message.Message):
+    """The response to ReportBackup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportBackupResponse: _TypeAlias = ReportBackupResponse  # noqa: Y015
+
+@_typing.final
 class BeginRestoreRequest(_message.Message):
     """Begins a restore, or continues it."""
 

@@ -175,6 +175,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableResponse.FromString,
                 _registered_method=True)
+        self.ReportBackup = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ReportBackup',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportBackupRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportBackupResponse.FromString,
+                _registered_method=True)
         self.BeginRestore = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/BeginRestore',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.SerializeToString,
@@ -392,6 +397,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportBackup(self, request, context):
+        """Records that a backup has succeeded, or how often one is expected. Metrics and `raftcache status` show it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BeginRestore(self, request, context):
         """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases.
         """
@@ -555,6 +567,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.CopyAuthTable,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableResponse.SerializeToString,
+            ),
+            'ReportBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportBackup,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportBackupRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportBackupResponse.SerializeToString,
             ),
             'BeginRestore': grpc.unary_unary_rpc_method_handler(
                     servicer.BeginRestore,
@@ -1329,6 +1346,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/CopyAuthTable',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ReportBackup',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportBackupRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -96,6 +96,8 @@ class AdminServiceStub:
     """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call."""
     CopyAuthTable: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CopyAuthTableRequest, _admin_pb2.CopyAuthTableResponse]
     """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog."""
+    ReportBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportBackupRequest, _admin_pb2.ReportBackupResponse]
+    """Records that a backup has succeeded, or how often one is expected. Metrics and `raftcache status` show it."""
     BeginRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]
     """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
     RestoreKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]
@@ -164,6 +166,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call."""
     CopyAuthTable: _aio.UnaryUnaryMultiCallable[_admin_pb2.CopyAuthTableRequest, _admin_pb2.CopyAuthTableResponse]  # type: ignore[assignment]
     """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog."""
+    ReportBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportBackupRequest, _admin_pb2.ReportBackupResponse]  # type: ignore[assignment]
+    """Records that a backup has succeeded, or how often one is expected. Metrics and `raftcache status` show it."""
     BeginRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]  # type: ignore[assignment]
     """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
     RestoreKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]  # type: ignore[assignment]
@@ -397,6 +401,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CopyAuthTableResponse, _abc.Awaitable[_admin_pb2.CopyAuthTableResponse]]:
         """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog."""
+
+    @_abc_1.abstractmethod
+    def ReportBackup(
+        self,
+        request: _admin_pb2.ReportBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReportBackupResponse, _abc.Awaitable[_admin_pb2.ReportBackupResponse]]:
+        """Records that a backup has succeeded, or how often one is expected. Metrics and `raftcache status` show it."""
 
     @_abc_1.abstractmethod
     def BeginRestore(

@@ -137,6 +137,24 @@ class BackupAdmin:
         table = (await self._peers.read_metadata()).auth
         return replace(table, enabled=table.enabled or always_enabled)
 
+    async def report(self, *, age_ms: int | None, interval_ms: int | None) -> None:
+        """Records in the cluster metadata that a backup has succeeded which began `age_ms` ago, and that one is
+        expected every `interval_ms` (0 means never). None leaves either as it is.
+
+        Raises: `InvalidRequest` for a bad interval; `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
+        """
+        now_ms = self._node.clock.wall_ms()
+
+        def with_report(metadata: ClusterMetadata) -> ClusterMetadata:
+            status = metadata.backup_status
+            if interval_ms is not None:
+                status = status.with_interval(interval_ms, now_ms=now_ms)
+            if age_ms is not None:
+                status = status.with_success(age_ms=age_ms, now_ms=now_ms)
+            return metadata if status == metadata.backup_status else replace(metadata, backup_status=status)
+
+        await self._peers.update_metadata(with_report)
+
     def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Validates a request to copy a shard. Raises: `InvalidRequest` for an invalid backup id or an unknown shard or
         node; `Unavailable` outside a cluster. A shard that was split counts as known, because its copy outlives it.

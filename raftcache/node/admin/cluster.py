@@ -117,7 +117,7 @@ class ClusterAdmin:
         metadata = self._node.require_engine().metadata
         statuses = await self._peers.call_all(metadata.nodes, NODE_STATUS, None, retry=retry)
         info = ClusterInfo(metadata.cluster, metadata.epoch)
-        for _ in fill_in_steps(info, metadata, statuses):
+        for _ in fill_in_steps(info, metadata, statuses, self._node.clock.wall_ms()):
             await asyncio.sleep(0)
         return info
 

@@ -22,16 +22,19 @@ STEP_SHARDS: Final = 100
 """The number of shards whose status is computed in one event-loop iteration. That takes a few milliseconds."""
 
 
-def cluster_info(metadata: ClusterMetadata, statuses: NodeStatuses) -> ClusterInfo:
-    """Returns the status of the cluster, given the reports of the nodes that responded. The other nodes count as down."""
+def cluster_info(metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int = 0) -> ClusterInfo:
+    """Returns the status of the cluster, given the reports of the nodes that responded. The other nodes count as down.
+    `now_ms` is the time in milliseconds since 1970, without which no backup counts as overdue.
+    """
     info = ClusterInfo(metadata.cluster, metadata.epoch)
-    for _ in fill_in_steps(info, metadata, statuses):
+    for _ in fill_in_steps(info, metadata, statuses, now_ms):
         continue
     return info
 
 
-def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[None]:
-    """Fills the empty `info` with the status of the cluster, given the reports of the nodes that responded.
+def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int) -> Iterator[None]:
+    """Fills the empty `info` with the status of the cluster at the time `now_ms`, given the reports of the nodes that
+    responded.
 
     It is a generator that yields after every `STEP_SHARDS` shards, so that the caller can let the event loop run.
     """
@@ -54,7 +57,7 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
     # Nothing depends on a shard without slots: a split is still filling it, or has closed it.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
-    info.findings = find_problems(metadata, info, statuses, reports)
+    info.findings = find_problems(metadata, info, statuses, reports, now_ms)
     info.problems = [finding.text for finding in info.findings if finding.severity == "problem"]
     info.notices = [finding.text for finding in info.findings if finding.severity == "notice"]
     info.healthy = not info.problems

@@ -38,6 +38,7 @@ PROBLEMS: Final = {
 NOTICES: Final = {
     "disk_outpaced": "nothing, if that disk is meant to be slower: docs/operating/slow-disk.md",
     "certificate_expires": "renew it: docs/operating/certificates.md",
+    "backup_overdue": "read the output of `raftcache backup schedule`, or start it; if you have ended it on purpose: `raftcache backup expect never`",
     "not_healing": "see docs/operating/node-lost.md",
     "not_splitting": "see docs/operating/splitting.md",
     "labels_missing": "`raftcache node label` sets it: docs/operating/grow-and-shrink.md",

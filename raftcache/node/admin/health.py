@@ -8,9 +8,11 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
+from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
+from raftcache.config.quantities import format_duration
 from raftcache.controller.balancer.planner import dead_node_reason
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
 from raftcache.node.admin.failure_domains import label_findings, replica_count_findings, spread_findings
@@ -32,10 +34,10 @@ BUSY_CPU_PERCENT: Final = 80
 
 
 def find_problems(
-    metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses
+    metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses, now_ms: int
 ) -> list[Finding]:
     """Returns all problems and notices of the cluster, given the status reports of the nodes that responded and of
-    their replicas.
+    their replicas. `now_ms` is the time in milliseconds since 1970.
 
     The texts quote no keys, because the admin port and support bundles show them.
     """
@@ -50,6 +52,7 @@ def find_problems(
     found.extend(_pinned_findings(metadata, info, statuses, reports))
     found.extend(_job_findings(metadata, statuses))
     found.extend(_cluster_findings(metadata, info))
+    found.extend(_backup_findings(metadata.backup_status, now_ms))
     found.extend(label_findings(metadata))
     found.extend(spread_findings(metadata))
     found.extend(replica_count_findings(metadata))
@@ -322,6 +325,15 @@ def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator
     for listed in metadata.nodes.values():
         if listed.state is NodeState.DRAINED:
             yield Finding("node_drained", f"node {metadata.display_name(listed.node)} is drained", listed.node)
+
+
+def _backup_findings(backups: BackupStatus, now_ms: int) -> Iterator[Finding]:
+    """Yields a notice if the cluster expects regular backups, and the next one is overdue at the time `now_ms`."""
+    if 0 < backups.deadline_ms < now_ms:
+        last = f"the last good one is {(now_ms - backups.last_success_ms) / 3_600_000:.1f} hours old"
+        expected = f"a backup is expected every {format_duration(backups.interval_ms, unit='ms')}"
+        text = f"{expected}, but {last if backups.last_success_ms else 'none has succeeded'}"
+        yield Finding("backup_overdue", text, since_ms=backups.deadline_ms)
 
 
 def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:

@@ -225,6 +225,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/ReadCopy": _COPY,
     "AdminService/ReleaseCopy": _COPY,
     "AdminService/CopyAuthTable": {},
+    "AdminService/ReportBackup": {"age_ms": 2**64 - 1},
     "AdminService/BeginRestore": {"backup": 1},
     "AdminService/RestoreKeys": {"backup": 1, "keys": [{"key": b"k", "version": 1}] * 1_000},
     "AdminService/FinishRestore": {"backup": 1},

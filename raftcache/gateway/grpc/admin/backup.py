@@ -51,6 +51,14 @@ class BackupService:
         data = (await self._admin.backups.auth_table(always_enabled=self._authorizer.always_enabled)).encode()
         return admin_pb2.CopyAuthTableResponse(auth_table=data, crc32c=crc32c(data))
 
+    async def report_backup(self, request: admin_pb2.ReportBackupRequest) -> admin_pb2.ReportBackupResponse:
+        """Records in the cluster metadata that a backup has succeeded, or how often one is expected."""
+        await self._admin.backups.report(
+            age_ms=request.age_ms if request.HasField("age_ms") else None,
+            interval_ms=request.interval_ms if request.HasField("interval_ms") else None,
+        )
+        return admin_pb2.ReportBackupResponse()
+
     async def begin_restore(
         self, request: admin_pb2.BeginRestoreRequest, caller: AdminCaller
     ) -> admin_pb2.BeginRestoreResponse:

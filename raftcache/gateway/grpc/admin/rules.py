@@ -100,6 +100,7 @@ RULES: Final = {
     "ReadCopy": _BACKUP,
     "ReleaseCopy": _BACKUP,
     "CopyAuthTable": MethodRule(Privilege.BACKUP, Audit.ALWAYS),
+    "ReportBackup": MethodRule(Privilege.BACKUP, Audit.ALWAYS),
     "BeginRestore": _ADMINISTER,
     "RestoreKeys": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),
     "FinishRestore": _ADMINISTER,
