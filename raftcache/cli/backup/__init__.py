@@ -1,7 +1,9 @@
 """The commands that save, verify and restore backups, and that rescue the data of a lost cluster.
 
-- `commands`: `raftcache backup save`, `list`, `verify` and `restore`.
+- `commands`: `raftcache backup save`, `schedule`, `expect`, `list`, `verify` and `restore`.
 - `save`: copies every shard of a running cluster into a backup.
+- `schedule`: makes, verifies and reports one backup in each period of a schedule.
+- `retention`: names backups by their time, and deletes the old ones.
 - `restore`: verifies a backup and writes its keys into a new cluster.
 - `recover`: `raftcache recover`, which builds a backup from the data directories of stopped nodes.
 """

@@ -1,6 +1,7 @@
 """`raftcache backup`: save a running cluster, list and verify backups, restore one into a new cluster."""
 
 import re
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Decorated, Target, size, target_options
+from raftcache.cli.toolkit.options import Decorated, Target, parse_seconds, size, target_options
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
@@ -33,7 +34,7 @@ def backup() -> None:
 
     \b
     raftcache backup save ./backups
-    raftcache backup save s3://bucket/cache
+    raftcache backup schedule s3://bucket/cache --every 24h --at 03:00 --keep 7
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
     """
 
@@ -51,13 +52,32 @@ def _rate_option(default: str) -> Callable[[Decorated], Decorated]:
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
 
 
+def _interval_ms(text: str) -> int:
+    """Parses the time between two backups, such as `6h`, into milliseconds. Raises: `BadParameter`."""
+    from raftcache.catalog.backup_status import INTERVAL_MS_MIN
+    from raftcache.catalog.settings import YEAR_MS
+
+    interval_ms = round(parse_seconds(text) * 1000)
+    if not INTERVAL_MS_MIN <= interval_ms <= YEAR_MS:
+        raise click.BadParameter(f"{text!r} is not an interval; write 30m, 24h or 7d (1s to 365d)")
+    return interval_ms
+
+
 @backup.command()
 @_location_and_name_arguments
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Verify the backup, then keep only the newest N that were saved without a NAME.",
+)
 @click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
 @_rate_option(SAVE_RATE)
 @target_options
 @output_option
-def save(location: str, name: str | None, resume: bool, rate: int, target: Target, output: str) -> None:
+def save(
+    location: str, name: str | None, keep: int | None, resume: bool, rate: int, target: Target, output: str
+) -> None:
     """Save a running cluster.
 
     The backup has every write that was acknowledged before it began. Each shard is saved as it was at one moment. NAME defaults to the
@@ -70,16 +90,21 @@ def save(location: str, name: str | None, resume: bool, rate: int, target: Targe
     raftcache backup save s3://bucket/cache before-upgrade --rate 20MB
     raftcache backup save ./backups --resume
     """
-    from raftcache.cli.backup.save import save_backup
+    from raftcache.cli.backup.restore import verify_backup
+    from raftcache.cli.backup.retention import BackupSeries
+    from raftcache.cli.backup.save import report_success, save_backup
     from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 
     if name is not None and not _NAME.fullmatch(name):
         raise click.UsageError("NAME has 1 to 128 of A-Z a-z 0-9 _ . - and begins with a letter or digit")
+    if name is not None and keep is not None:
+        raise click.UsageError("--keep applies only to backups that are named by their time: leave NAME out")
+    series = BackupSeries(location)
     with _translate_archive_errors():
         if resume:
             archive = _find_backup(location, name, complete=False)
         else:
-            archive = BackupArchive(location, name or f"{_utc_time(SystemClock().wall_ms()):%Y%m%dT%H%M%SZ}")
+            archive = BackupArchive(location, name) if name else series.archive_at(SystemClock().wall_ms())
         try:
             manifest = save_backup(archive, target, resume=resume, bytes_per_second=rate)
         except (CliError, RaftCacheError, ArchiveError, KeyboardInterrupt):
@@ -89,7 +114,84 @@ def save(location: str, name: str | None, resume: bool, rate: int, target: Targe
                         f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` continues it"
                     )
             raise
-    _print_backup("saved", archive, manifest, output)
+        if keep is not None:
+            verify_backup(archive, bytes_per_second=rate)
+        try:
+            report_success(target, manifest)
+        except (CliError, RaftCacheError) as error:
+            note(f"the backup is complete, but the cluster's metrics will not show it: {error.message}")
+        _print_backup("saved", archive, manifest, output)
+        if keep is not None:
+            series.delete_old(manifest, keep=keep)
+
+
+@backup.command()
+@click.argument("location")
+@click.option(
+    "--every", type=_interval_ms, metavar="DURATION", default="24h", show_default=True, help="Time between two backups."
+)
+@click.option(
+    "--at",
+    type=click.DateTime(["%H:%M"]),
+    metavar="HH:MM",
+    default="00:00",
+    show_default=True,
+    help="A time of day, in UTC, at which a backup is due.",
+)
+@click.option(
+    "--keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True, help="Number of backups to keep."
+)
+@_rate_option(SAVE_RATE)
+@target_options
+@output_option
+def schedule(location: str, every: int, at: datetime, keep: int, rate: int, target: Target, output: str) -> None:
+    """Save regularly and delete old backups, until SIGTERM.
+
+    Run it as a service, once for each cluster. It saves at once if the last due backup is missing, and retries after a
+    failure. Each backup is read back and verified before an old one is deleted. Only scheduled backups of the same cluster
+    are ever deleted.
+
+    From then on the cluster expects backups: `raftcache status` and an alert say when one is overdue.
+
+    \b
+    raftcache backup schedule s3://bucket/cache --every 24h --at 03:00 --keep 7
+    raftcache backup schedule ./backups --every 1h --keep 48
+    """
+    from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
+
+    offset_ms = (at.hour * 60 + at.minute) * 60_000
+    plan = BackupSchedule(interval_ms=every, offset_ms=offset_ms, keep=keep, bytes_per_second=rate)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with suppress(KeyboardInterrupt):
+        for archive, manifest in BackupScheduler(location, target, plan).run():
+            _print_backup("verified", archive, manifest, output)
+            note(f"the next backup is due at {_utc_time(plan.period_of(manifest.started_ms).stop):%Y-%m-%dT%H:%M:%SZ}")
+
+
+@backup.command()
+@click.argument("interval", type=lambda text: 0 if text == "never" else _interval_ms(text))
+@target_options
+@output_option
+def expect(interval: int, target: Target, output: str) -> None:
+    """Tell the cluster how often to expect a backup.
+
+    `raftcache status` and an alert then say when one is overdue. `raftcache backup schedule` does this by itself. Use it if
+    your own scheduler runs `raftcache backup save`, or with `never` after you have ended a schedule.
+
+    \b
+    raftcache backup expect 24h
+    raftcache backup expect never
+    """
+    from raftcache.cli.backup.save import report_interval
+    from raftcache.config.quantities import format_duration
+
+    report_interval(target, interval)
+    if output == JSON:
+        write_json("backup-interval", {"interval_ms": interval})
+    elif interval:
+        click.echo(f"the cluster expects a backup every {format_duration(interval, unit='ms')}")
+    else:
+        click.echo("the cluster expects no backups")
 
 
 @backup.command("list")

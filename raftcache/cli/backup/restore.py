@@ -48,10 +48,32 @@ RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "
 
 
 def verify_backup(
-    archive: BackupArchive, on_block: Callable[[BackupManifest, BackupShardHeader, Columns], None] | None = None
+    archive: BackupArchive,
+    on_block: Callable[[BackupManifest, BackupShardHeader, Columns], None] | None = None,
+    *,
+    bytes_per_second: int = 0,
 ) -> BackupManifest:
     """Reads a whole backup, checks its slots, checksums and hashes, and returns its manifest. Several threads pass each block
-    of records to `on_block`.
+    of records to `on_block`. `bytes_per_second` limits the rate; 0 means no limit.
+
+    Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
+    """
+    manifest = complete_manifest(archive)
+    archive.read_auth(manifest)
+    progress = TransferProgress(f"verifying {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
+
+    def verify(shard: SavedShard) -> None:
+        for keys, records in archive.read_shard(shard):
+            if on_block is not None:
+                on_block(manifest, shard.head, (keys, records))
+            progress.advance(records=len(keys), size=sum(map(len, keys + records)))
+
+    progress.run([partial(verify, shard) for shard in manifest.shards.values()], threads=THREADS)
+    return manifest
+
+
+def complete_manifest(archive: BackupArchive) -> BackupManifest:
+    """Returns the manifest of a backup that can be restored, and warns on standard error if the backup lacks slots.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
@@ -60,16 +82,6 @@ def verify_backup(
         hint = f"`raftcache backup save {archive.location} {archive.name} --resume` finishes it"
         raise CliError(f"{archive.url} is unfinished", code=ExitCode.PRECONDITION, hint=hint)
     manifest.check_slots(path=archive.url)
-    archive.read_auth(manifest)
-    progress = TransferProgress(f"verifying {archive.name}", manifest.records)
-
-    def verify(shard: SavedShard) -> None:
-        for keys, records in archive.read_shard(shard):
-            if on_block is not None:
-                on_block(manifest, shard.head, (keys, records))
-            progress.advance(records=len(keys))
-
-    progress.run([partial(verify, shard) for shard in manifest.shards.values()], threads=THREADS)
     if manifest.missing_slots:
         note(f"{archive.name} lacks the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
     return manifest

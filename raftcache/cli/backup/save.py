@@ -52,6 +52,8 @@ def save_backup(
         cluster = admin.cluster()
         # Without the right to save, or without a catalog, stop before anything is written.
         _read_auth_table(admin)
+    if any(finding.code == "restoring" for finding in cluster.findings):
+        raise CliError("the cluster cannot be saved until its restore is complete", code=ExitCode.PRECONDITION)
     if resume:
         manifest = archive.manifest()
     else:
@@ -73,6 +75,23 @@ def save_backup(
     with AdminClient(target, manifest.cluster) as admin:
         archive.finish(manifest, _read_auth_table(admin))
     return manifest
+
+
+def report_success(target: Target, manifest: BackupManifest) -> None:
+    """Tells the cluster that the backup with this manifest has succeeded. Raises: `CliError`, `RaftCacheError`."""
+    request = admin_pb2.ReportBackupRequest(age_ms=max(0, SystemClock().wall_ms() - manifest.started_ms))
+    with AdminClient(target, manifest.cluster) as admin:
+        admin.call_with_retries("ReportBackup", request, admin_pb2.ReportBackupResponse)
+
+
+def report_interval(target: Target, interval_ms: int) -> None:
+    """Tells the cluster to expect a backup every `interval_ms`, or none if that is 0.
+
+    Raises: `CliError`, `RaftCacheError`.
+    """
+    request = admin_pb2.ReportBackupRequest(interval_ms=interval_ms)
+    with AdminClient(target) as admin:
+        admin.call_with_retries("ReportBackup", request, admin_pb2.ReportBackupResponse)
 
 
 def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> admin_pb2.GetClusterResponse:

@@ -7,7 +7,7 @@
 Rules of this file:
 - A file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any
   moment, and resume after the last part of each shard.
-- A backup is valid once its manifest says `complete`, and never changes afterwards. It then has no slot twice.
+- A backup is valid once its manifest says `complete`, and never changes until it is deleted. It then has no slot twice.
 - If two saves write the same backup, the one that finds the manifest changed stops. This is not a lock, because object
   stores have no common locking.
 - Errors of a store's library are translated to `ArchiveError`. No message has the password of a URL.
@@ -18,8 +18,8 @@ import fnmatch
 import os
 import secrets
 import threading
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -146,7 +146,7 @@ class BackupArchive:
             for part in manifest.parts:
                 if sizes.pop(part.file, None) != part.stored_bytes:
                     raise Corruption(f"{self.url}/{part.file} is missing, or has another size")
-            for abandoned in fnmatch.filter(sizes, "shard-*.part*") + fnmatch.filter(sizes, "auth-*.json*"):
+            for abandoned in _data_files(sizes):
                 self._files.rm_file(f"{self._directory}/{abandoned}")
         data = auth.encode()
         digest = sha256(data).hexdigest()
@@ -177,6 +177,22 @@ class BackupArchive:
             self.save_shard(manifest, BackupSource(node=RECOVERED, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
         self.finish(manifest, auth)
         return manifest
+
+    def delete(self) -> None:
+        """Deletes the backup's files, and its folder unless that holds other files. If it is interrupted, an unfinished
+        backup is left.
+
+        Raises: `Corruption` or `UnsupportedVersion` if the manifest is unreadable. Nothing is deleted then.
+        """
+        if (manifest := self.manifest()).complete:
+            self._write(MANIFEST, replace(manifest, complete=False, shards={}, auth=None).encode())
+        with _as_archive_error(self.url):
+            names = [Path(path).name for path in self._files.ls(self._directory, detail=False)]
+            for name in [*_data_files(names), *fnmatch.filter(names, f"{MANIFEST}.draft"), MANIFEST]:
+                self._files.rm_file(f"{self._directory}/{name}")
+        if isinstance(self._files, LocalFileSystem):
+            with suppress(OSError):
+                os.rmdir(self._directory)
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
@@ -239,6 +255,11 @@ class BackupArchive:
                 _write_durably(Path(self._directory, file), data)
             else:
                 self._files.pipe_file(f"{self._directory}/{file}", data)
+
+
+def _data_files(names: Collection[str]) -> list[str]:
+    """Returns those file names that a backup uses for its keys and its users, including half-written files."""
+    return fnmatch.filter(names, "shard-*.part*") + fnmatch.filter(names, "auth-*.json*")
 
 
 def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBlock]]:

@@ -4,11 +4,13 @@ import json
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
 
 from raftcache.cli import main
+from raftcache.cli.backup.schedule import BackupScheduler
 from raftcache.cli.toolkit import endpoints
 from raftcache.cli.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
@@ -18,6 +20,8 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "init": ("--peers {peer} --shards 1", ExitCode.OK),
     "backup save": ("{directory}/backups", ExitCode.OK),
     "backup restore": ("{directory}/backups", ExitCode.OK),
+    "backup schedule": ("{directory}/scheduled", ExitCode.OK),
+    "backup expect": ("never", ExitCode.OK),
     "put": ("k v", ExitCode.OK),
     "get": ("k", ExitCode.OK),
     "cas": ("k v w", ExitCode.OK),
@@ -123,6 +127,9 @@ def fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     # Clients are told another name for it than the default address, as on a real host.
     node.settings["listen.advertise_client"] = f"localhost:{node.client_port}"
     monkeypatch.setattr(endpoints, "DEFAULT_ENDPOINT", node.address)
+    # The scheduler ends after its first backup, and a failure of that reaches the test.
+    monkeypatch.setattr(BackupScheduler, "run", lambda scheduler: [scheduler.back_up()])
+    monkeypatch.setattr("raftcache.cli.backup.commands.signal", Mock())
     try:
         node.start()
         yield cluster

@@ -131,6 +131,38 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
         assert rc.get("key:1") is None
 
 
+@pytest.mark.slow
+def test_the_scheduler_saves_deletes_and_tells_the_cluster(old: Cluster, tmp_path: Path) -> None:
+    """The real command replaces its first backup by the second, the node exports both times, and SIGTERM ends it well."""
+    words = [sys.executable, "-m", "raftcache.cli", "backup", "schedule", tmp_path, "--every", "1s", "--keep", "1"]
+    began = SystemClock().wall_ms() / 1000
+    with subprocess.Popen([*words, "-o", "json", "--endpoints", old.endpoints], stdout=subprocess.PIPE) as scheduler:
+        try:
+            first, _ = (json.loads(scheduler.stdout.readline())["name"] for _ in range(2))
+        finally:
+            scheduler.terminate()
+        assert 0 == scheduler.wait()
+    assert not (tmp_path / first).exists()
+    command(None, "backup", "verify", tmp_path)
+    (node,) = old.nodes
+    saved = node.metric("raftcache_backup_last_success_timestamp_seconds")
+    assert began < saved < SystemClock().wall_ms() / 1000
+    assert 1 == node.metric("raftcache_backup_interval_seconds")
+    assert saved + 600 < node.metric("raftcache_backup_deadline_timestamp_seconds")
+    command(old, "backup", "expect", "never")
+    assert 0 == node.metric("raftcache_backup_deadline_timestamp_seconds")
+
+
+@pytest.mark.slow
+def test_a_save_with_keep_deletes_older_backups(old: Cluster, tmp_path: Path) -> None:
+    """The backup from an earlier run of cron goes, and the cluster hears of the new one."""
+    command(old, "backup", "save", tmp_path, "20260101T000000Z")
+    earlier = old.nodes[0].metric("raftcache_backup_last_success_timestamp_seconds")
+    name = json.loads(command(old, "backup", "save", tmp_path, "--keep", 1, "-o", "json"))["name"]
+    assert [name] == [path.name for path in tmp_path.iterdir()]
+    assert 0 < earlier < old.nodes[0].metric("raftcache_backup_last_success_timestamp_seconds")
+
+
 def settings(cluster: Cluster) -> tuple[Any, ...]:
     listed = cluster.admin(cluster.nodes[0]).ListNamespaces(admin_pb2.ListNamespacesRequest()).namespaces
     return dict(cluster.info().settings), {each.name: (each.settings, each.pinned_slot) for each in listed}
@@ -319,8 +351,8 @@ def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_pat
     url = "http://{}:{}".format(*server.get_host_and_port())
     variables = {"AWS_ENDPOINT_URL": url, "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
 
-    def backup(action: str, cluster: Cluster) -> subprocess.CompletedProcess[str]:
-        words = [sys.executable, "-m", "raftcache.cli", "backup", action, "s3://bucket/cache"]
+    def backup(action: str, cluster: Cluster, *options: str) -> subprocess.CompletedProcess[str]:
+        words = [sys.executable, "-m", "raftcache.cli", "backup", action, "s3://bucket/cache", *options]
         where = {"RAFTCACHE_ENDPOINTS": cluster.endpoints, "RAFTCACHE_TIMEOUT": "60s"}
         return subprocess.run(words, env=variables | where, capture_output=True, text=True, check=False)
 
@@ -328,7 +360,8 @@ def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_pat
         assert backup("save", old).stderr.startswith("raftcache: s3://bucket/cache")
         urlopen(Request(f"{url}/bucket", method="PUT")).close()
         assert "saved s3://bucket/cache/" in backup("save", old).stdout
-        assert "complete" in backup("list", old).stdout
+        assert "deleted s3://bucket/cache/" in backup("save", old, "--keep=1").stderr
+        assert 1 == backup("list", old).stdout.count("complete")
         with running(tmp_path, nodes=1, shards=1) as new, client(new) as rc:
             assert "restored" in backup("restore", new).stdout
             assert KEYS == {entry.key: entry.value for entry in rc.scan(prefix="key:")}

@@ -1,0 +1,60 @@
+"""Names backups by their time, and deletes the old ones.
+
+Rules of this file:
+- A complete backup is deleted only after a newer one has been read back and verified.
+- Only backups of the same cluster, with a name that was generated with the same prefix, are deleted. So a backup that
+  an operator has named stays, and a new, empty cluster cannot displace the backups of the lost one.
+"""
+
+import re
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from raftcache.cli.toolkit.output import note
+from raftcache.errors import Corruption, UnsupportedVersion
+from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.backup.manifest import BackupManifest
+
+
+@dataclass(slots=True, frozen=True)
+class BackupSeries:
+    """The backups in a directory or object store whose names consist of `prefix` and the time of their start.
+
+    Its methods raise `ArchiveError` if the store fails.
+    """
+
+    location: str
+    prefix: str = ""
+
+    def archive_at(self, time_ms: int) -> BackupArchive:
+        """Returns the archive for a new backup that begins at this time, in milliseconds since 1970."""
+        started = datetime.fromtimestamp(time_ms // 1000, UTC)
+        return BackupArchive(self.location, f"{self.prefix}{started:%Y%m%dT%H%M%SZ}")
+
+    def backups_of(self, cluster: int) -> list[tuple[BackupArchive, BackupManifest]]:
+        """Returns the complete and the unfinished backups of the cluster with this id, the newest first. A backup whose
+        manifest is unreadable is reported on standard error, and left out.
+        """
+        found = []
+        for archive in BackupArchive.all_in(self.location):
+            if re.fullmatch(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z", archive.name):
+                try:
+                    found.append((archive, archive.manifest()))
+                except (Corruption, UnsupportedVersion) as error:
+                    note(f"{error.message}; that backup is neither counted nor deleted")
+        own = [(archive, manifest) for archive, manifest in found if manifest.cluster == cluster]
+        return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
+
+    def delete_old(self, verified: BackupManifest, *, keep: int) -> None:
+        """Deletes the backups that are older than the one with the manifest `verified`, except for the newest complete
+        ones. `keep` is the number of backups that stay, including the verified one.
+        """
+        kept = 1
+        for archive, manifest in self.backups_of(verified.cluster):
+            if manifest.started_ms >= verified.started_ms:
+                continue
+            if manifest.complete and kept < keep:
+                kept += 1
+            else:
+                archive.delete()
+                note(f"deleted {archive.url}")

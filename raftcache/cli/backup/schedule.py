@@ -1,0 +1,112 @@
+"""Makes one backup in each period of a schedule, for `raftcache backup schedule`.
+
+    tell the cluster the interval ──► save ──► read back and verify ──► tell the cluster ──► delete old backups
+
+Rules of this file:
+- The scheduler has no state of its own. The stored backups say what is left to do, so it may be killed at any moment.
+- No failure of the cluster or the store ends it. It tries again, and the cluster raises the alert if that takes too long.
+"""
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from raftcache.cli.backup.restore import verify_backup
+from raftcache.cli.backup.retention import BackupSeries
+from raftcache.cli.backup.save import report_interval, report_success, save_backup
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import note
+from raftcache.clock import SystemClock
+from raftcache.errors import Corruption, RaftCacheError
+from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.manifest import BackupManifest
+
+NAME_PREFIX = "scheduled-"
+RETRY_SECONDS_MIN = 2.0
+RETRY_SECONDS_MAX = 300.0
+"""The longest pause after a failed backup. The pause doubles up to this, because each attempt may copy all shards."""
+CLOCK_CHECK_SECONDS = 30.0
+"""The longest sleep between two looks at the wall clock, which may be set while the scheduler waits."""
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class BackupSchedule:
+    """When backups are due, how many are kept, and how fast they are made."""
+
+    interval_ms: int
+    offset_ms: int
+    """One of the times at which a backup is due, in milliseconds since 1970. The others are whole intervals away."""
+    keep: int
+    bytes_per_second: int
+
+    def period_of(self, time_ms: int) -> range:
+        """Returns the milliseconds since 1970 from the last time at which a backup was due, at or before `time_ms`, to
+        the next such time.
+        """
+        due_ms = time_ms - (time_ms - self.offset_ms) % self.interval_ms
+        return range(due_ms, due_ms + self.interval_ms)
+
+
+class BackupScheduler:
+    """Backs up the cluster `target` into the directory or object store `location`, as often as `schedule` says."""
+
+    def __init__(self, location: str, target: Target, schedule: BackupSchedule) -> None:
+        self._series = BackupSeries(location, NAME_PREFIX)
+        self._target = target
+        self._schedule = schedule
+        self._clock = SystemClock()
+
+    def run(self) -> Iterator[tuple[BackupArchive, BackupManifest]]:
+        """Makes the backups, and yields each one once it is verified. It sleeps in between, and never ends."""
+        retry_seconds = RETRY_SECONDS_MIN
+        while True:
+            try:
+                archive, manifest = self.back_up()
+            except (CliError, RaftCacheError, ArchiveError) as error:
+                note(f"the backup has failed, and is tried again in {retry_seconds:.0f} s: {error}")
+                time.sleep(retry_seconds)
+                retry_seconds = min(2 * retry_seconds, RETRY_SECONDS_MAX)
+                continue
+            yield archive, manifest
+            retry_seconds, period = RETRY_SECONDS_MIN, self._schedule.period_of(manifest.started_ms)
+            while (now_ms := self._clock.wall_ms()) in period:
+                time.sleep(min((period.stop - now_ms) / 1000, CLOCK_CHECK_SECONDS))
+
+    def back_up(self) -> tuple[BackupArchive, BackupManifest]:
+        """Makes sure that a verified backup has begun since one was last due, and returns it. It reports that backup to
+        the cluster, and deletes the old ones. A backup that turns out damaged is deleted, so the next call starts anew.
+
+        Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
+        """
+        rate = self._schedule.bytes_per_second
+        report_interval(self._target, self._schedule.interval_ms)
+        archive = self._choose_archive()
+        try:
+            if not (exists := archive.exists()) or not archive.manifest().complete:
+                save_backup(archive, self._target, resume=exists, bytes_per_second=rate)
+            manifest = verify_backup(archive, bytes_per_second=rate)
+        except Corruption:
+            archive.delete()
+            raise
+        report_success(self._target, manifest)
+        self._series.delete_old(manifest, keep=self._schedule.keep)
+        return archive, manifest
+
+    def _choose_archive(self) -> BackupArchive:
+        """Returns the backup that has begun since one was last due, or else the archive for a new one. Earlier backups
+        that were never finished are deleted first, because they may be what fills the store.
+        """
+        with AdminClient(self._target) as admin:
+            cluster = admin.cluster().cluster
+        now_ms = self._clock.wall_ms()
+        for archive, manifest in self._series.backups_of(cluster):
+            if manifest.started_ms in self._schedule.period_of(now_ms):
+                return archive
+            if not manifest.complete:
+                archive.delete()
+        archive = self._series.archive_at(now_ms)
+        if archive.exists():
+            raise CliError(f"{archive.url} belongs to another cluster: give each cluster a location of its own")
+        return archive

@@ -1,0 +1,162 @@
+"""The schedule and the retention of backups, with real archives, a made-up clock and no cluster."""
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from itertools import islice
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from fsspec.implementations.local import LocalFileSystem
+
+from raftcache.auth.table import AuthTable
+from raftcache.cli.backup import schedule
+from raftcache.cli.backup.retention import BackupSeries
+from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.target import Target
+from raftcache.errors import Corruption, Unavailable
+from raftcache.statemachine.operations import Put
+from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.manifest import BackupSource
+from raftcache.storage.backup.stream import blocks_of, pack
+from tests.framework.cli.shell import Run
+from tests.framework.statemachine.shard import Shard
+
+HOUR = 3_600_000
+
+
+class ScheduledCluster:
+    """A scheduler that keeps two backups, due daily at 03:00, of a pretended cluster. It starts at noon on 1970-01-01."""
+
+    def __init__(self, location: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.location, self.cluster, self.now_ms = location, 1, 12 * HOUR
+        self.reported_hours: list[int] = []
+        self.during_save: Callable[[BackupArchive], None] = lambda _: None
+        for name, replacement in {
+            "AdminClient": lambda _: nullcontext(SimpleNamespace(cluster=lambda: self)),
+            "SystemClock": lambda: SimpleNamespace(wall_ms=lambda: self.now_ms),
+            "time": SimpleNamespace(sleep=self.sleep),
+            "save_backup": self.save,
+            "report_interval": lambda *_: None,
+            "report_success": lambda _, manifest: self.reported_hours.append(manifest.started_ms // HOUR),
+        }.items():
+            monkeypatch.setattr(schedule, name, replacement)
+        plan = BackupSchedule(interval_ms=24 * HOUR, offset_ms=3 * HOUR, keep=2, bytes_per_second=0)
+        self.scheduler = BackupScheduler(str(location), Target((), "the test", timeout=1.0), plan)
+
+    def sleep(self, seconds: float) -> None:
+        self.now_ms += round(seconds * 1000)
+
+    def save(self, archive: BackupArchive, *_: object, resume: bool = False, **__: object) -> None:
+        manifest = (
+            archive.manifest() if resume else archive.begin(cluster=self.cluster, settings={}, now_ms=self.now_ms)
+        )
+        (shard := Shard()).run(Put(b"k", b"v"))
+        archive.save_shard(manifest, BackupSource(0, 0, self.now_ms), blocks_of(pack(shard.records)))
+        self.during_save(archive)
+        archive.finish(manifest, AuthTable())
+
+    def run(self, backups: int) -> None:
+        list(islice(self.scheduler.run(), backups))
+
+    def stored(self) -> list[str]:
+        return sorted(path.name.removeprefix("scheduled-197001") for path in self.location.iterdir())
+
+
+@pytest.fixture
+def nightly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScheduledCluster:
+    """A scheduler that has not run yet."""
+    return ScheduledCluster(tmp_path / "backups", monkeypatch)
+
+
+def test_it_saves_at_once_and_then_on_time(nightly: ScheduledCluster) -> None:
+    """The first backup catches up, the others begin at 03:00, and the newest two stay."""
+    nightly.run(4)
+    assert [12, 27, 51, 75] == nightly.reported_hours
+    assert ["03T030000Z", "04T030000Z"] == nightly.stored()
+
+
+def test_restarts_do_not_displace_older_backups(nightly: ScheduledCluster) -> None:
+    """A scheduler that finds the due backup reports it again, and saves no other."""
+    nightly.run(2)
+    nightly.sleep(7200)
+    nightly.run(1)
+    assert [12, 27, 27] == nightly.reported_hours
+    assert ["01T120000Z", "02T030000Z"] == nightly.stored()
+
+
+def test_days_of_failures_delete_no_good_backup(nightly: ScheduledCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scheduler resumes until it succeeds. Meanwhile the store has both good backups and one unfinished one."""
+    monkeypatch.setattr(schedule, "RETRY_SECONDS_MIN", 8 * 3600)
+    monkeypatch.setattr(schedule, "RETRY_SECONDS_MAX", 8 * 3600)
+    nightly.run(2)
+    good = nightly.stored()
+
+    def fail(_: BackupArchive) -> None:
+        assert good == nightly.stored()[:-1]
+        if nightly.now_ms < 80 * HOUR:
+            raise Unavailable("no leader") if nightly.now_ms % (16 * HOUR) < 8 * HOUR else ArchiveError("full")
+
+    nightly.during_save = fail
+    nightly.run(2)
+    assert ["02T030000Z", "04T030000Z"] == nightly.stored()
+
+
+def test_a_damaged_backup_is_not_reported_and_displaces_none(nightly: ScheduledCluster) -> None:
+    """A store that returns other bytes than it was given costs only the new backup."""
+    nightly.run(2)
+    good = nightly.stored()
+
+    def damage(archive: BackupArchive) -> None:
+        (part,) = Path(archive.url).glob("*.part")
+        part.write_bytes(part.read_bytes()[::-1])
+
+    nightly.during_save = damage
+    nightly.sleep(24 * 3600)
+    with pytest.raises(Corruption):
+        nightly.scheduler.back_up()
+    assert (good, [12, 27]) == (nightly.stored(), nightly.reported_hours)
+
+
+def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
+    """Backups that were saved by hand, those of an earlier cluster and unreadable ones stay."""
+    nightly.run(2)
+    (nightly.location / "scheduled-19700101T120000Z" / "manifest.json").write_text("damaged")
+    nightly.cluster = 2
+    nightly.save(BackupArchive(str(nightly.location), "scheduled-by-hand"))
+    nightly.save(BackupSeries(str(nightly.location)).archive_at(nightly.now_ms))
+    others = nightly.stored()
+    nightly.run(4)
+    assert sorted([*others, "04T030000Z", "05T030000Z"]) == nightly.stored()
+
+
+def test_a_backup_from_the_future_stops_none(nightly: ScheduledCluster) -> None:
+    """After the clock was ahead once, backups are made and kept as usual."""
+    nightly.now_ms += 20 * 24 * HOUR
+    nightly.run(1)
+    nightly.now_ms = 12 * HOUR
+    nightly.run(3)
+    assert ["02T030000Z", "03T030000Z", "21T120000Z"] == nightly.stored()
+
+
+def test_a_half_deleted_backup_is_not_complete(nightly: ScheduledCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An interrupted deletion leaves an unfinished backup, and the next one spares files that are not a backup's."""
+    archive, _ = nightly.scheduler.back_up()
+    Path(archive.url, "notes.txt").touch()
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalFileSystem, "rm_file", None)
+        with pytest.raises(ArchiveError):
+            archive.delete()
+    assert not archive.manifest().complete
+    archive.delete()
+    assert ["notes.txt"] == [path.name for path in Path(archive.url).iterdir()]
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["schedule b --every 400d", "schedule b --at 25:00", "schedule b --keep 0", "save b name --keep 2", "expect daily"],
+)
+def test_a_bad_schedule_is_a_usage_error(run: Run, words: str) -> None:
+    """The command ends before it looks for a cluster."""
+    assert ExitCode.USAGE == run("backup", *words.split()).exit_code
