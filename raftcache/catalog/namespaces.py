@@ -144,6 +144,23 @@ class NamespaceList:
                 listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name)
         return listed
 
+    def with_renamed(self, name: str, *, new_name: str) -> "NamespaceList":
+        """Returns the list in which the namespace `name` is called `new_name`. Returns `self` if that was done already.
+
+        Raises: `InvalidRequest` for an invalid name or the default namespace; `NamespaceNotFound`; `PreconditionFailed`
+        if `new_name` is taken.
+        """
+        check_name(new_name)
+        if DEFAULT_NAME in (name, new_name):
+            raise InvalidRequest("the default namespace cannot be renamed or replaced")
+        if new_name in self.by_name:
+            if name in self.by_name:
+                raise PreconditionFailed(f"namespace {new_name} exists: drop it first, or choose another name")
+            return self
+        renamed = replace(self.named(name), name=new_name)
+        listed = [renamed if each.name == name else each for each in self.by_name.values()]
+        return replace(self, epoch=self.epoch + 1, by_name={each.name: each for each in listed})
+
     def with_replaced(self, name: str, *, replacement: str, old_name: str) -> "NamespaceList":
         """Returns the list in which the namespace `name` is called `old_name`, and `replacement` has its name and its
         settings. Returns `self` if that was done already.

@@ -2592,6 +2592,56 @@ class FinishRestoreResponse(_message.Message):
 Global___FinishRestoreResponse: _TypeAlias = FinishRestoreResponse  # noqa: Y015
 
 @_typing.final
+class RenameNamespaceRequest(_message.Message):
+    """Renames a namespace that a tool has filled under a temporary name. Its keys and settings stay. Its locks do not follow it,
+    and its watchers end. The caller needs the right `admin` on both names.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NEW_NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The namespace to rename. It must not be the default namespace."""
+    new_name: _builtins.str
+    """An unused name."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        new_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "new_name", b"new_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenameNamespaceRequest: _TypeAlias = RenameNamespaceRequest  # noqa: Y015
+
+@_typing.final
+class RenameNamespaceResponse(_message.Message):
+    """The response to RenameNamespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """What was done, for people."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenameNamespaceResponse: _TypeAlias = RenameNamespaceResponse  # noqa: Y015
+
+@_typing.final
 class ReplaceNamespaceRequest(_message.Message):
     """Renames the namespace `name` to `old_name`, and `replacement` to `name`. The replacement gets the limits, the eviction
     policy and the default TTL of the namespace that it replaces. No key is deleted. The caller needs the right `admin` on all

@@ -110,6 +110,15 @@ class NamespaceAdmin:
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
         return await self._wait_until_propagated(listed, f"namespace {name} {outcome}")
 
+    async def rename(self, name: str, *, new_name: str) -> str:
+        """Renames a namespace, waits until the nodes and shards know that, and returns a message for the operator.
+
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `new_name` is taken; `Unavailable` if
+        a shard has no leader.
+        """
+        listed = await self._update_names(name, lambda old: old.with_renamed(name, new_name=new_name))
+        return await self._wait_until_propagated(listed, f"namespace {name} is called {new_name} now")
+
     async def replace(self, name: str, *, replacement: str, old_name: str) -> str:
         """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until
         the nodes and shards know that, and returns a message for the operator.
@@ -117,15 +126,23 @@ class NamespaceAdmin:
         Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken; `Unavailable` if
         a shard has no leader.
         """
-        before = await self._update(lambda old: old)
-        if before.with_replaced(name, replacement=replacement, old_name=old_name) is not before:
-            # Writers reach the replacement as soon as their node knows the new name, without passing any gate.
-            await self._recall_copies(before.named(name).number)
-        listed = await self._update(lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name))
+        listed = await self._update_names(
+            name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name)
+        )
         kind = kind_of(listed.named(name).number)
         return await self._wait_until_propagated(
             listed, f"namespace {name} is {kind} now, and the earlier one is {old_name}"
         )
+
+    async def _update_names(self, name: str, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
+        """Applies a `change` of the list of namespaces that takes `name` away from its namespace, and returns the new
+        list. It first makes clients drop the keys of that namespace from their caches.
+        """
+        before = await self._update(lambda old: old)
+        if change(before) is not before:
+            # Writers reach the name's next owner as soon as their node knows of it, without passing any gate.
+            await self._recall_copies(before.named(name).number)
+        return await self._update(change)
 
     async def _recall_copies(self, number: int) -> None:
         """Waits until no client has a key of the namespace with this number in its cache. None can get one for some

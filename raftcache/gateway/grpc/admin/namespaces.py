@@ -66,6 +66,11 @@ class NamespaceService:
         description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
+    async def rename_namespace(self, request: admin_pb2.RenameNamespaceRequest) -> admin_pb2.RenameNamespaceResponse:
+        """Gives a namespace (a separate key space) a name that is not in use."""
+        description = await self._admin.namespaces.rename(request.name, new_name=request.new_name)
+        return admin_pb2.RenameNamespaceResponse(description=description)
+
     async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
         """Gives the name and the settings of a namespace (a separate key space) to another one. The first keeps its
         keys under a new name.

@@ -64,7 +64,7 @@ ADMITTED: dict[str, set[str]] = {
         ("DropNamespace", {"shop-admin"}),
         ("ListNamespaces", MONITORS | {"readwrite", "readonly", "reader", "writer", "shop-admin"}),
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable ReportBackup", {"backup", "only-backup"}),
-        ("Init ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
+        ("Init RenameNamespace ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
         ("ChangePassword CreateToken", set()),
         ("ListTokens", {"nothing"}),
@@ -207,14 +207,17 @@ def test_operator_cannot_make_keys_vanish(cluster: AuthCluster, logins: dict[str
     cluster.call("ChangeNamespace", logins["operator"], name="shop", settings={"keys_max": 9, "default_ttl_ms": 0})
 
 
-def test_replacing_a_namespace_needs_the_right_on_all_three_names(
-    cluster: AuthCluster, logins: dict[str, Login]
+@pytest.mark.parametrize(
+    ("method", "fields"), [("ReplaceNamespace", "name replacement old_name"), ("RenameNamespace", "name new_name")]
+)
+def test_renaming_a_namespace_needs_the_right_on_all_names(
+    cluster: AuthCluster, logins: dict[str, Login], method: str, fields: str
 ) -> None:
     """Otherwise the admin of one namespace could give another's keys a name that it may read."""
-    own = {"name": "shop", "replacement": "shop", "old_name": "shop"}
+    own = dict.fromkeys(fields.split(), "shop")
     for field in own:
         with pytest.raises(PermissionDenied, match="administer namespace 'other'"):
-            cluster.call("ReplaceNamespace", logins["shop-admin"], **own | {field: "other"})
+            cluster.call(method, logins["shop-admin"], **own | {field: "other"})
 
 
 def test_users_see_only_their_namespaces(cluster: AuthCluster, logins: dict[str, Login]) -> None:
