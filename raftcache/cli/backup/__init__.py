@@ -5,5 +5,7 @@
 - `schedule`: makes, verifies and reports one backup in each period of a schedule.
 - `retention`: names backups by their time, and deletes the old ones.
 - `restore`: verifies a backup and writes its keys into a new cluster.
+- `namespace_restore`: restores one namespace of a backup into a cluster that is in use.
+- `saved_keys`: reads the keys and collections of one namespace out of a backup.
 - `recover`: `raftcache recover`, which builds a backup from the data directories of stopped nodes.
 """

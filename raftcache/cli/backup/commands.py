@@ -1,4 +1,4 @@
-"""`raftcache backup`: save a running cluster, list and verify backups, restore one into a new cluster."""
+"""`raftcache backup`: save a running cluster, list and verify backups, restore one or a namespace of it."""
 
 import re
 import signal
@@ -251,14 +251,27 @@ def verify(location: str, name: str | None, output: str) -> None:
 
 @backup.command()
 @_location_and_name_arguments
+@click.option("--namespace", metavar="NAME", help="Restore only this namespace, into a cluster that is in use.")
+@click.option("--into", metavar="NAME", help="The name that it gets there, which must be free. Default: its own.")
 @click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens. It opens no closed backup.")
 @_rate_option("0")
 @target_options
 @output_option
-def restore(location: str, name: str | None, without_users: bool, rate: int, target: Target, output: str) -> None:
-    """Restore a backup into a new cluster.
+def restore(
+    location: str,
+    name: str | None,
+    namespace: str | None,
+    into: str | None,
+    without_users: bool,
+    rate: int,
+    target: Target,
+    output: str,
+) -> None:
+    """Restore a backup into a new cluster, or one namespace into any.
 
-    Create the cluster first, with any number of nodes and shards. It must hold no keys, which `init --for-restore` ensures. It
+    With --namespace, the cluster keeps serving. The new namespace appears when all its keys are written, and nothing else changes.
+
+    For a whole backup, create the cluster first, with any number of nodes and shards. It must hold no keys, which `init --for-restore` ensures. It
     refuses clients until the restore is complete; after an interruption run the same command again. NAME defaults to the newest
     complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
 
@@ -268,9 +281,17 @@ def restore(location: str, name: str | None, without_users: bool, rate: int, tar
     \b
     raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
+    raftcache backup restore ./backups --namespace sessions --into sessions-yesterday
     """
     from raftcache.cli.backup.restore import restore_backup
 
+    if namespace is not None:
+        _restore_namespace(
+            location, name, target, namespace=namespace, into=into or namespace, rate=rate, output=output
+        )
+        return
+    if into is not None:
+        raise click.UsageError("--into needs --namespace, which says what to restore")
     with _translate_archive_errors():
         archive = _find_backup(location, name, complete=True)
         cluster, begun = restore_backup(archive, target, with_users=not without_users, bytes_per_second=rate)
@@ -284,6 +305,21 @@ def restore(location: str, name: str | None, without_users: bool, rate: int, tar
             f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}; "
             f"access control is {switch}"
         )
+
+
+def _restore_namespace(
+    location: str, name: str | None, target: Target, *, namespace: str, into: str, rate: int, output: str
+) -> None:
+    """Restores `namespace` from the backup `name`, or from the newest one, under the name `into`, and prints the result."""
+    from raftcache.cli.backup.namespace_restore import restore_namespace
+
+    with _translate_archive_errors():
+        archive = _find_backup(location, name, complete=True)
+        keys, expired = restore_namespace(archive, target, name=namespace, into=into, bytes_per_second=rate)
+    if output == JSON:
+        write_json("namespace-restore", {"name": archive.name, "namespace": into, "keys": keys, "expired": expired})
+    else:
+        click.echo(f"restored {plural(keys, 'key')} of {archive.url} into namespace {into}; {expired:,} had expired")
 
 
 def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":

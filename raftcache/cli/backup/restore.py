@@ -33,6 +33,7 @@ from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garb
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_in
+from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 from raftcache.storage.backup.stream import BLOCK_BYTES, BackupShardHeader, Columns
@@ -229,7 +230,7 @@ def _records_to_restore(
     for record_key, record in zip(*columns, strict=True):
         number, entry = namespace_of(record_key), decode_record(record_key, record)
         slot = slot_in(number, entry.key)
-        if not any(lo <= slot < hi for lo, hi in head.ranges):
+        if not head.owns(slot):
             continue
         if (number in names or number in (FENCES, PAGES, GARBAGE)) and not entry.lease:
             saved = admin_pb2.SavedKey(
@@ -272,7 +273,7 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
         name, slot = namespace.name, pinned_slot(namespace.number) if is_pinned(namespace.number) else None
         if name in slots and slots[name] == slot:
             unlimited = admin_pb2.NamespaceSettings(bytes_max=0, keys_max=0, eviction=admin_pb2.EVICTION_NONE)
-            _change_namespace(admin, name, unlimited)
+            change_namespace(admin, name, unlimited)
             continue
         if name in slots:
             drop = admin_pb2.DropNamespaceRequest(name=name)
@@ -285,19 +286,23 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
 def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
     """Applies the backup's namespace limits and cluster settings to the new cluster."""
     for namespace in manifest.namespaces:
-        settings = admin_pb2.NamespaceSettings(
-            bytes_max=namespace.bytes_max,
-            keys_max=namespace.keys_max,
-            eviction=admin_pb2.Eviction.Value(f"EVICTION_{namespace.eviction.name}"),
-            default_ttl_ms=namespace.default_ttl_ms,
-        )
-        _change_namespace(admin, namespace.name, settings)
+        change_namespace(admin, namespace.name, saved_limits(namespace))
     for name, value in manifest.settings.items():
         request = admin_pb2.ChangeSettingRequest(name=RENAMED_SETTINGS.get(name, name), value=value)
         admin.call_with_retries("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
 
 
-def _change_namespace(admin: AdminClient, name: str, settings: admin_pb2.NamespaceSettings) -> None:
+def saved_limits(namespace: Namespace) -> admin_pb2.NamespaceSettings:
+    """Returns the quotas, the eviction policy and the default TTL of a backup's namespace, as the admin service takes them."""
+    return admin_pb2.NamespaceSettings(
+        bytes_max=namespace.bytes_max,
+        keys_max=namespace.keys_max,
+        eviction=admin_pb2.Eviction.Value(f"EVICTION_{namespace.eviction.name}"),
+        default_ttl_ms=namespace.default_ttl_ms,
+    )
+
+
+def change_namespace(admin: AdminClient, name: str, settings: admin_pb2.NamespaceSettings) -> None:
     """Applies `settings` to the namespace `name` in the cluster that is being restored, retrying while no node
     responds.
     """

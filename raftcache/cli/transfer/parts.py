@@ -2,7 +2,7 @@
 size needs little memory.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 COLLECTION_TYPES = ("hash", "set", "list", "zset", "stream")
@@ -51,7 +51,7 @@ def bytes_of(elements: list[Element]) -> int:
     return sum(len(word) for element in elements for word in element)
 
 
-def split_elements(elements: list[Element]) -> Iterator[list[Element]]:
+def split_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
     """Splits `elements` into non-empty lists that stay within `PART_ELEMENTS_MAX` and `PART_BYTES_MAX`. A larger
     element gets a list of its own.
     """

@@ -326,7 +326,8 @@ class BackupAdmin:
 
 
 _NEW_CLUSTER_ADVICE: Final = (
-    "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`"
+    "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`. "
+    "With `--namespace NAME --into NEW`, one namespace is restored into this cluster"
 )
 
 

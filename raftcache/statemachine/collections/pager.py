@@ -1,5 +1,7 @@
 """Gives the trees of one collection their pages: it reads stored ones, numbers new ones and lists freed ones."""
 
+from collections.abc import Callable
+
 
 class PageSource:
     """Reads the stored pages of one version of a collection, and limits the cost of changing it.
@@ -25,6 +27,22 @@ class PageSource:
     def count_added_bytes(self, size: int) -> None:
         """Counts `size` bytes that the change adds to the log, such as those of a new element."""
         raise NotImplementedError
+
+
+class ReadOnlyPages(PageSource):
+    """The pages of a collection that is only read, without any limit, such as one in a backup. The function `read` returns
+    a page by its number.
+    """
+
+    def __init__(self, read: Callable[[int], bytes]) -> None:
+        self._read = read
+
+    def read_page(self, number: int) -> bytes:
+        """Returns the stored page with this number."""
+        return self._read(number)
+
+    def count_kept_page(self, size: int, items: int) -> None:
+        """Does nothing, because the memory of this collection's reader has no limit."""
 
 
 class Pager:

@@ -68,6 +68,10 @@ class BackupShardHeader:
     page_records: int = 0
     """How many of the `records` are pages of collections, or lists of unused pages."""
 
+    def owns(self, slot: int) -> bool:
+        """Returns whether the shard owned this hash slot when it was saved."""
+        return any(lo <= slot < hi for lo, hi in self.ranges)
+
     @staticmethod
     def of(records: Records) -> "BackupShardHeader":
         """Builds the description of a shard for its backup, from the metadata in its stored `records`.

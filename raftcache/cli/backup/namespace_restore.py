@@ -1,0 +1,151 @@
+"""Restores one namespace of a backup as a new namespace of a cluster that is in use.
+
+    create NEW.restoring-<random> ──► write the keys ──► give it the saved limits ──► rename it to NEW
+
+Rules of this file:
+- The keys are written as a client writes them, so they get new revisions, and nothing else in the cluster changes.
+- The new name appears last, after the checksums of all that was read have matched. So clients see all keys or none.
+- Each run has a temporary namespace of its own, so two runs cannot mix their keys.
+"""
+
+import math
+import secrets
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import NoReturn
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.catalog.namespaces import NAME_BYTES_MAX, check_name
+from raftcache.cli.backup.restore import change_namespace, complete_manifest, saved_limits
+from raftcache.cli.backup.saved_keys import RestorableKey, read_namespace
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.connect import open_client
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import to_cli_error
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import note, printable
+from raftcache.cli.toolkit.progress import TransferProgress
+from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
+from raftcache.cli.transfer.importer import BATCH_BYTES, BATCH_LINES, ClusterClock
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.client.model.ops import Operation, put
+from raftcache.client.model.results import PutResult
+from raftcache.client.sync_client import Client
+from raftcache.errors import RaftCacheError
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.statemachine.tables.namespaces import Namespace
+from raftcache.storage.backup.archive import BackupArchive
+
+TEMPORARY_MARK = ".restoring-"
+
+
+def restore_namespace(
+    archive: BackupArchive, target: Target, *, name: str, into: str, bytes_per_second: int = 0
+) -> tuple[int, int]:
+    """Creates the namespace `into` in the cluster `target`, with the keys, the kind and the limits that the namespace
+    `name` has in the backup. Returns the numbers of keys that were restored, and that were left out as expired.
+
+    `bytes_per_second` limits the rate at which the backup is read; 0 means no limit.
+
+    Raises: `CliError` if `name` is not in the backup or `into` exists; `RaftCacheError`; `OSError`.
+    """
+    check_name(into)
+    manifest = complete_manifest(archive)
+    saved = next((each for each in manifest.namespaces if each.name == name), None)
+    if saved is None:
+        hint = f"it has {', '.join(each.name for each in manifest.namespaces)}"
+        raise CliError(f"{archive.url} has no namespace {name}", code=ExitCode.NOT_FOUND, hint=hint)
+    shards = list(manifest.shards.values())
+    if is_pinned(saved.number):
+        shards = [shard for shard in shards if shard.head.owns(pinned_slot(saved.number))]
+    records = sum(shard.head.records for shard in shards)
+    progress = TransferProgress(f"restoring {name}", records, bytes_per_second=bytes_per_second)
+    keys = (key for shard in shards for key in read_namespace(archive, shard, saved.number, progress))
+    with AdminClient(target) as admin:
+        temporary = _create_temporary_namespace(admin, saved, into)
+        try:
+            with open_client(replace(target, namespace=temporary)) as client:
+                writer = _KeyWriter(client, NamespaceCommands(admin, temporary), progress)
+                progress.run([lambda: writer.write(keys)], threads=1)
+            change_namespace(admin, temporary, saved_limits(saved))
+            rename = admin_pb2.RenameNamespaceRequest(name=temporary, new_name=into)
+            admin.call_with_retries("RenameNamespace", rename, admin_pb2.RenameNamespaceResponse)
+        except BaseException:
+            with suppress(CliError, RaftCacheError):
+                drop = admin_pb2.DropNamespaceRequest(name=temporary)
+                admin.call_with_retries("DropNamespace", drop, admin_pb2.DropNamespaceResponse)
+            raise
+    return writer.written, writer.expired
+
+
+def _create_temporary_namespace(admin: AdminClient, saved: Namespace, into: str) -> str:
+    """Creates a namespace without limits that is pinned or sharded like `saved`, and returns its name, which is derived
+    from the final name `into`. Raises: `CliError` if a namespace has the final name already.
+    """
+    existing = [each.name for each in admin.namespaces("")]
+    if into in existing:
+        hint = "give --into a name that is not in use; a restore never overwrites keys"
+        raise CliError(f"namespace {into} exists; nothing was changed", code=ExitCode.PRECONDITION, hint=hint)
+    for other in (name for name in existing if TEMPORARY_MARK in name):
+        note(f"{other} belongs to another restore; if that has ended: raftcache namespace drop {other} --yes")
+    suffix = TEMPORARY_MARK + secrets.token_hex(4)
+    request = admin_pb2.CreateNamespaceRequest(name=into[: NAME_BYTES_MAX - len(suffix)] + suffix)
+    pinned = is_pinned(saved.number)
+    request.settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
+    admin.call_with_retries("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
+    return request.name
+
+
+class _KeyWriter:
+    """Writes keys of a backup into one namespace in batches, and counts those that it wrote and those that had expired."""
+
+    def __init__(self, client: Client, commands: NamespaceCommands, progress: TransferProgress) -> None:
+        self.written = self.expired = 0
+        self._client = client
+        self._progress = progress
+        self._clock = ClusterClock(client)
+        self._collections = CollectionWriter(commands, _raise_refusal)
+        self._puts: dict[bytes, Operation[PutResult]] = {}
+        self._put_bytes = 0
+
+    def write(self, keys: Iterable[RestorableKey]) -> None:
+        """Writes those of `keys` that have not expired. Raises: `CliError` for a refused key; `RaftCacheError`."""
+        for saved in keys:
+            if saved.expire_at_ms is not None and self._clock.has_passed(saved.expire_at_ms):
+                self.expired += 1
+                continue
+            if isinstance(saved.content, bytes):
+                self._add_put(saved, saved.content)
+            else:
+                for part in saved.content:
+                    self._progress.pause(0)  # This notices Ctrl-C.
+                    self._collections.write(part, CollectionTtl(at_ms=saved.expire_at_ms))
+            self.written += 1
+        self._send_puts()
+        self._collections.flush()
+
+    def _add_put(self, saved: RestorableKey, value: bytes) -> None:
+        """Adds the write of a plain value to the next batch, after sending the current batch if that is full."""
+        size = len(saved.key) + len(value)
+        if len(self._puts) >= BATCH_LINES or self._put_bytes + size > BATCH_BYTES:
+            self._send_puts()
+        fixed = math.inf if saved.expire_at_ms is None else datetime.fromtimestamp(saved.expire_at_ms / 1000, UTC)
+        ttl = saved.sliding_ms / 1000 if saved.sliding_ms else fixed
+        self._puts[saved.key] = put(saved.key, value, ttl=ttl, sliding=bool(saved.sliding_ms))
+        self._put_bytes += size
+
+    def _send_puts(self) -> None:
+        """Sends the batch of plain values. Raises: `CliError` for the first key that the cluster refuses."""
+        puts, self._puts, self._put_bytes = self._puts, {}, 0
+        for key, outcome in zip(puts, self._client.batch(list(puts.values())), strict=True):
+            if isinstance(outcome, RaftCacheError):
+                _raise_refusal(key, outcome)
+
+
+def _raise_refusal(key: bytes, error: RaftCacheError) -> NoReturn:
+    """Raises the `CliError` that ends the restore of a namespace because the cluster has refused `key` with `error`."""
+    refusal = to_cli_error(error)
+    message = f"nothing is restored, because the key {printable(key[:80])} was refused: {error.message}"
+    raise CliError(message, code=refusal.code, hint=refusal.hint) from error

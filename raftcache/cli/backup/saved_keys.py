@@ -1,0 +1,149 @@
+"""Reads the keys of one namespace out of a backup, in the form that a client writes them.
+
+A backup stores the pages of large collections apart from their keys, and mixed with those of other namespaces. So a shard
+that has such collections is read twice: first for the keys, and then for their pages, which wait in a temporary file.
+"""
+
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from tempfile import TemporaryFile
+from typing import IO
+
+from raftcache.cli.toolkit.progress import TransferProgress
+from raftcache.cli.transfer.parts import CollectionPart, Element, StreamCounters, split_elements
+from raftcache.errors import Corruption
+from raftcache.gateway.redis.commands.collections.stream_arguments import format_id
+from raftcache.statemachine.collections.collection import Collection, decode_collection
+from raftcache.statemachine.collections.element_list import ElementList
+from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.pager import ReadOnlyPages
+from raftcache.statemachine.collections.sorted_set import SortedSet
+from raftcache.statemachine.collections.stream import EntryStream
+from raftcache.statemachine.model.collection_records import (
+    PAGES,
+    id_of_root,
+    page_prefix,
+    page_record_key,
+    pages_ever_of,
+    split_page_key,
+)
+from raftcache.statemachine.model.layout import decode_record, namespace_of
+from raftcache.statemachine.model.results import KeyEntry, ValueType
+from raftcache.statemachine.model.slots import slot_in
+from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.backup.manifest import SavedShard
+
+
+@dataclass(slots=True)
+class RestorableKey:
+    """A key from a backup, with its TTL and with its plain value or the parts of its collection."""
+
+    key: bytes
+    content: bytes | Iterator[CollectionPart]
+    expire_at_ms: int | None
+    """When the key expires, in milliseconds since 1970, or None if it never does."""
+    sliding_ms: int
+    """The TTL that each read gives the key anew, or 0 if reads do not extend it."""
+
+
+def read_namespace(
+    archive: BackupArchive, shard: SavedShard, namespace: int, progress: TransferProgress
+) -> Iterator[RestorableKey]:
+    """Yields the keys that one shard of a backup has in the namespace with this number, except those with a lease. The
+    parts of a collection can be read only until the iteration ends.
+
+    Raises: `Corruption`, possibly only after the last key; `OSError` if the store or the temporary file fails.
+    """
+
+    def records_in(number: int) -> Iterator[tuple[bytes, bytes]]:
+        for keys, records in archive.read_shard(shard):
+            yield from ((key, record) for key, record in zip(keys, records, strict=True) if namespace_of(key) == number)
+            progress.advance(records=len(keys) if number == namespace else 0, size=sum(map(len, keys + records)))
+
+    def prefix_of(entry: KeyEntry) -> bytes:
+        return page_prefix(slot_in(namespace, entry.key), id_of_root(entry.root))
+
+    def restorable(entry: KeyEntry) -> RestorableKey:
+        at_ms = max(1, entry.expiry_ms + shard.head.day_offset_ms) if entry.expiry_ms else None
+        if not entry.root:
+            return RestorableKey(entry.key, entry.value, at_ms, entry.sliding_ms)
+        parts = _parts_of(entry, lambda number: pages.get(page_record_key(prefix_of(entry), number)))
+        return RestorableKey(entry.key, parts, at_ms, entry.sliding_ms)
+
+    with TemporaryFile() as file:
+        roots, pages, prefixes = _FileBackedDict(file), _FileBackedDict(file), set()
+        for key, record in records_in(namespace):
+            entry = decode_record(key, record)
+            if entry.lease or not shard.head.owns(slot_in(namespace, entry.key)):
+                continue
+            if entry.root and pages_ever_of(entry.root):
+                roots.put(key, record)
+                prefixes.add(prefix_of(entry))
+            else:
+                yield restorable(entry)
+        for key, record in records_in(PAGES) if prefixes else ():
+            page = decode_record(key, record)
+            if split_page_key(page.key)[0] in prefixes:
+                pages.put(page.key, page.value)
+        for key in roots:
+            yield restorable(decode_record(key, roots.get(key)))
+
+
+class _FileBackedDict:
+    """Maps keys to records of a backup. It appends the records to a file, and keeps only their positions in memory."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._positions: dict[bytes, tuple[int, int]] = {}
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._positions)
+
+    def put(self, key: bytes, record: bytes) -> None:
+        """Appends `record` to the file, and remembers its position under `key`."""
+        self._positions[key] = self._file.seek(0, os.SEEK_END), self._file.write(record)
+
+    def get(self, key: bytes) -> bytes:
+        """Reads the record under `key` from the file. Raises: `Corruption` if the backup had none."""
+        if key not in self._positions:
+            raise Corruption("a page of a collection is missing")
+        offset, size = self._positions[key]
+        self._file.seek(offset)
+        return self._file.read(size)
+
+
+def _parts_of(entry: KeyEntry, read_page: Callable[[int], bytes]) -> Iterator[CollectionPart]:
+    """Yields the collection of the key `entry` in parts of bounded size. `read_page` returns its pages by number."""
+    collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
+    part = CollectionPart(entry.key, collection.value_type.name.lower())
+    for elements in split_elements(_elements_of(collection)):
+        if part.elements:
+            part.more = True
+            yield part
+            part = CollectionPart(part.key, part.type, number=part.number + 1)
+        part.elements = elements
+    if collection.value_type is ValueType.STREAM:
+        stream = EntryStream(collection)
+        part.stream = StreamCounters(format_id(stream.last_id), stream.entries_added, format_id(stream.max_deleted_id))
+    yield part
+
+
+def _elements_of(collection: Collection) -> Iterator[Element]:
+    """Yields the elements of a hash, set, list, sorted set or stream in order, as Redis commands write them."""
+    match collection.value_type:
+        case ValueType.HASH:
+            for fields, values in FieldMap(collection).chunks():
+                yield from map(list, zip(fields, values, strict=True))
+        case ValueType.SET:
+            for members, _ in FieldMap(collection).chunks():
+                yield from ([member] for member in members)
+        case ValueType.LIST:
+            for members in ElementList(collection).chunks(0, collection.length()):
+                yield from ([member] for member in members)
+        case ValueType.ZSET:
+            for members, scores in SortedSet(collection).chunks(0, collection.length()):
+                yield from ([member, b"%r" % score] for member, score in zip(members, scores, strict=True))
+        case _:
+            for entries in EntryStream(collection).chunks(0, collection.length()):
+                yield from ([format_id(entry_id), *fields] for entry_id, fields in entries)

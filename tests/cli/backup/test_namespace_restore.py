@@ -1,0 +1,139 @@
+"""`raftcache backup restore --namespace` against a real node."""
+
+import json
+import math
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftcache import Client, ops
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import main
+from raftcache.cli.backup import namespace_restore
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.storage.backup.archive import BackupArchive
+from tests.framework.processes.cluster import Cluster, running
+
+MANY = [f"member {number:04}" for number in range(700)]
+"""Enough elements for several pages, and for two parts."""
+COLLECTIONS = [
+    {"key": "hash", "type": "hash", "elements": [[each, each[::-1]] for each in MANY]},
+    {"key": "set", "type": "set", "elements": MANY},
+    {"key": "long" * 200, "type": "list", "elements": MANY[::-1], "expire_at_ms": 4_102_444_800_000},
+    {"key": "zset", "type": "zset", "elements": [["last", "inf"], *([m, str(at / 3)] for at, m in enumerate(MANY))]},
+    {
+        "key": "stream",
+        "type": "stream",
+        "elements": [[f"{at}-1", "f", "v" * 300] for at in range(30)],
+        "last_id": "99-0",
+    },
+    {"key": "emptied", "type": "stream", "elements": [], "last_id": "7-7", "entries_added": 3, "max_deleted_id": "5-0"},
+    {"key": "small", "type": "hash", "elements": [["b", ""], ["a", "1"]]},
+]
+
+
+def command(cluster: Cluster, *words: object, stdin: str = "", code: int = ExitCode.OK) -> Result:
+    variables = {"RAFTCACHE_TIMEOUT": "60s", "RAFTCACHE_ENDPOINTS": cluster.endpoints}
+    done = CliRunner().invoke(main, list(map(str, words)), stdin, env=variables)
+    assert code == done.exit_code, f"{done.output}{done.exception!r}"
+    return done
+
+
+def restore(cluster: Cluster, name: str, into: str, code: int = ExitCode.OK, location: Path | None = None) -> str:
+    words = ["backup", "restore", location or cluster.root / "backups", "--namespace", name, "--into", into]
+    return command(cluster, *words, code=code).output
+
+
+def namespaces(cluster: Cluster) -> dict[str, admin_pb2.NamespaceSettings]:
+    listed = cluster.admin(cluster.nodes[0]).ListNamespaces(admin_pb2.ListNamespacesRequest()).namespaces
+    return {each.name: each.settings for each in listed}
+
+
+def exported(cluster: Cluster, namespace: str) -> dict[str, object]:
+    """Returns each collection's elements, stream counters and whether it has a TTL. Only lists keep their order."""
+    found, elements = {}, []
+    for line in map(json.loads, command(cluster, "export", "--namespace", namespace).stdout.splitlines()):
+        elements += line.pop("elements")
+        if not line.get("more"):
+            rest = line | {"part": None, "expire_at_ms": bool(line["expire_at_ms"])}
+            found[line["key"]["text"]], elements = (rest, elements if line["type"] == "list" else sorted(elements)), []
+    return found
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A node with two shards, and its backup: `default` and `queue` hold `COLLECTIONS`, and `hot` plain values."""
+    with running(tmp_path_factory.mktemp("saved"), nodes=1, shards=2) as cluster:
+        command(cluster, "namespace", "create", "queue", "--pinned")
+        command(cluster, "namespace", "create", "hot", "--max-keys", 5000, "--evict", "lru", "--default-ttl", "1h")
+        for name in ("default", "queue"):
+            command(cluster, "import", "-", "--namespace", name, stdin="\n".join(map(json.dumps, COLLECTIONS)))
+        with Client(cluster.endpoints, timeout=60, namespace="hot") as hot, hot.lease("leased", ttl=600) as lease:
+            hot.batch([ops.put(each, each.encode(), ttl=math.inf) for each in MANY])
+            hot.put("fixed", b"", ttl=50_000)
+            hot.put("sliding", b"", ttl=90_000, sliding=True)
+            hot.put("brief", b"")
+            hot.put("leased", b"", lease=lease)
+            command(cluster, "backup", "save", cluster.root / "backups", "one")
+            hot.put(MANY[0], b"later")
+        yield cluster
+
+
+def changed_backup(cluster: Cluster, location: Path, field: str, difference: int) -> Path:
+    """Copies the backup to `location`, and adds `difference` to a field in the header of each shard."""
+    shutil.copytree(cluster.root / "backups", location)
+    manifest = BackupArchive(str(location), "one").manifest()
+    for number, shard in manifest.shards.items():
+        head = replace(shard.head, **{field: getattr(shard.head, field) + difference})
+        manifest.shards[number] = replace(shard, head=head)
+    (location / "one" / "manifest.json").write_bytes(manifest.encode())
+    return location
+
+
+def test_values_come_back_with_their_ttls_and_limits(cluster: Cluster, tmp_path: Path) -> None:
+    """The backup is made to look 10,000 s old. The expired and the leased key are left out, and the original stays."""
+    said = restore(cluster, "hot", "new", location=changed_backup(cluster, tmp_path / "b", "day_offset_ms", -(10**7)))
+    assert "702 keys" in said
+    assert "1 had expired" in said
+    assert namespaces(cluster)["hot"] == namespaces(cluster)["new"]
+    with Client(cluster.endpoints, timeout=60, namespace="new") as new:
+        fixed, *members, sliding = new.scan()
+    assert [(each.encode(), math.inf) for each in MANY] == [(entry.value, entry.ttl) for entry in members]
+    assert 38_000 < fixed.ttl <= 40_001
+    assert (b"sliding", True) == (sliding.key, sliding.ttl > 88_000)
+    assert "later" == command(cluster, "get", MANY[0], "--namespace", "hot").stdout.strip()
+
+
+@pytest.mark.parametrize("name", ["default", "queue"])
+def test_collections_come_back_whole(cluster: Cluster, name: str) -> None:
+    """A backup has the keys of the default namespace before their pages, and those of a pinned one after them."""
+    restore(cluster, name, f"{name}-new")
+    assert len(COLLECTIONS) == len(original := exported(cluster, name))
+    assert original == exported(cluster, f"{name}-new")
+    assert namespaces(cluster)[name] == namespaces(cluster)[f"{name}-new"]
+
+
+def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    """A wrong hash of a shard is noticed only after its keys are read."""
+    before = namespaces(cluster)
+    assert "never overwrites" in restore(cluster, "hot", "queue", ExitCode.PRECONDITION)
+    assert "it has default, " in restore(cluster, "cold", "other", ExitCode.NOT_FOUND)
+    assert "a-z" in restore(cluster, "hot", "Other", ExitCode.USAGE)
+    damaged = changed_backup(cluster, tmp_path / "b", "state_hash", 1)
+    assert "damaged" in restore(cluster, "hot", "x" * 64, ExitCode.FAILURE, damaged)
+    command(cluster, "backup", "restore", damaged, "--into", "other", code=ExitCode.USAGE)
+    assert before == namespaces(cluster)
+
+
+def test_a_name_that_is_taken_meanwhile_stays_with_its_owner(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Redis client creates a database with its first write, which the restore must not replace."""
+    before, request = namespaces(cluster), admin_pb2.CreateNamespaceRequest(name="redis-9")
+    stub = cluster.admin(cluster.nodes[0])
+    monkeypatch.setattr(namespace_restore, "change_namespace", lambda *_: stub.CreateNamespace(request))
+    assert "redis-9 exists" in restore(cluster, "hot", "redis-9", ExitCode.PRECONDITION)
+    assert {*before, "redis-9"} == set(namespaces(cluster))
+    assert {} == exported(cluster, "redis-9")
