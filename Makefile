@@ -2,6 +2,7 @@
 # Recipes that need more than a few lines of shell are in scripts/.
 #
 # PYTHON=/path/to/python3.12 make setup     chooses the interpreter (3.11 to 3.13)
+# UV= make setup                            installs with pip even if uv is installed
 # PYTEST_ARGS="-k vote -x" make test        passes arguments to pytest
 # make sim NATIVE=1                         runs the compiled build; so do demo and jepsen. NATIVE=0 runs a benchmark interpreted
 
@@ -15,7 +16,10 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
-PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check --no-input
+UV ?= $(shell command -v uv)
+# $(call pip,ENVIRONMENT) is the installer for a virtual environment. The environment contains pip in either case.
+pip = $(if $(UV),UV_PYTHON=$1/bin/python "$(UV)" pip,$1/bin/python -m pip --disable-pip-version-check --no-input) --quiet
+PIP := $(call pip,$(VENV))
 PYTEST := -m pytest -q -n 2 --dist loadgroup
 PYTEST_ARGS ?=
 # These tests only read the sources and the documents, as a linter does.
@@ -57,13 +61,14 @@ setup: $(STAMP) ## Create .venv and install the project. The other targets do th
 LOCK := $(if $(NEWEST),,requirements/dev.txt)
 
 # This depends only on files, so every other target can depend on it at no cost.
+# uv writes bytecode only with --compile. Without it, every process starts slowly where PYTHONDONTWRITEBYTECODE is set.
 $(STAMP): pyproject.toml $(LOCK)
 	@scripts/create_venv.sh $(VENV)
-	@echo "setup: installing (the first time takes a minute)"
+	@echo "setup: installing with $(if $(UV),uv,pip (the first time takes a minute))"
 ifdef NEWEST
-	@$(PIP) install --upgrade --upgrade-strategy eager -e '.[dev]'
+	@PIP_UPGRADE_STRATEGY=eager $(PIP) install --compile --upgrade -e '.[dev]'
 else
-	@$(PIP) install --require-hashes -r $(LOCK)
+	@$(PIP) install --compile --require-hashes -r $(LOCK)
 	@$(PIP) install --no-deps --no-build-isolation -e .
 endif
 	@$(BIN)/python -m compileall -q raftcache  # pip does not compile an editable install
@@ -137,7 +142,7 @@ redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_mod
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests.
 .venv-redis/.installed: requirements/redis.txt | setup
 	@$(BIN)/python -m venv --clear $(@D)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --require-hashes -r $<
+	@$(call pip,$(@D)) install --no-compile --require-hashes -r $<
 	@touch $@
 
 ##@ Inject faults
