@@ -49,7 +49,7 @@ test: setup $(EXAMPLES_NODE) ## Run the quick tests, which cover every feature (
 # The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
 # leave a core idle too, so the slow tests of the interpreted build run beside them.
 check: setup ## Run everything that CI runs (half an hour).
-	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift
+	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift proto-breaking
 	@$(MAKE) test
 	@$(MAKE) --jobs=2 --output-sync=target test-native test-interpreted
 	@$(MAKE) other-python
@@ -104,6 +104,13 @@ proto: setup ## Generate the protobuf code and the Python client's methods.
 proto-drift: setup ## Check that the generated code is up to date.
 	PYTHON=$(BIN)/python proto/generate.sh --check
 	$(BIN)/python proto/client_methods.py --check
+
+# The baseline is a file and not a tag, so that a shallow clone and a source archive can be checked.
+proto-breaking: setup ## Check that the protocol does not break clients of the last release.
+	$(BIN)/buf breaking proto --against proto/baseline.binpb
+
+proto-baseline: setup ## Record the protocol as the baseline of that check.
+	$(BIN)/buf build proto --exclude-source-info --exclude-imports --output proto/baseline.binpb
 
 docs: setup ## Generate the reference pages and figures in docs/.
 	$(BIN)/python docs/generate.py

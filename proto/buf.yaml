@@ -1,4 +1,5 @@
 # Style and compatibility rules of the public interface. `proto/generate.sh --check` runs the linter where buf is installed.
+# `make proto-breaking` compares the protocol with baseline.binpb, the compiled protocol of the last release.
 version: v2
 lint:
   use:
@@ -6,4 +7,5 @@ lint:
     - COMMENTS
 breaking:
   use:
-    - WIRE_JSON
+    # This also protects the code that users generate. WIRE and WIRE_JSON would even allow an RPC to be removed.
+    - FILE
