@@ -129,7 +129,7 @@ test-interpreted: setup ## Run the slow tests that replace compiled code, at a l
 
 test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
-	$(BIN)/python $(PYTEST) -m long $(PYTEST_ARGS)
+	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 
 # These are the layers that rely most on the standard library, and one real cluster.
 OTHER_PYTHON_TESTS := tests/statemachine tests/transport tests/gateway/grpc tests/net tests/telemetry tests/config \
@@ -146,8 +146,8 @@ conformance: setup $(EXAMPLES_NODE) ## Test both gRPC servers with several clien
 redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
 	$(BIN)/python -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
 
-# Those libraries get an environment of their own, because their pytest plugins must not meet our tests.
-.venv-redis/.installed: requirements/redis.txt | setup
+# Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools.
+.venv-redis/.installed .venv-release/.installed: .venv-%/.installed: requirements/%.txt | setup
 	@$(BIN)/python -m venv --clear $(@D)
 	@$(call pip,$(@D)) install --no-compile --require-hashes -r $<
 	@touch $@
@@ -267,6 +267,15 @@ native-tree: setup
 
 wheels: ## Build and test a wheel for each supported Python of this machine.
 	@scripts/on_all_pythons.sh test-native
+
+dist: .venv-release/.installed ## Build the sdist, and the pure wheel from it, into dist/.
+	.venv-release/bin/python -m build --no-isolation
+
+test-release: dist native lint-workflows ## Check that the wheels install without a compiler, and serve.
+	$(BIN)/python -m pytest -q tests/deploy/test_release.py $(PYTEST_ARGS)
+
+lint-workflows: ## Check the GitHub workflows with actionlint.
+	@scripts/lint_workflows.sh
 
 newest: ## Run the quick tests with the newest dependencies that pyproject.toml allows.
 	@rm -f .venv-newest/.installed

@@ -24,6 +24,7 @@ compile --group plots -c requirements/dev.txt -c requirements/s3.txt -o requirem
 for group in fuzz proto; do
     compile --group "$group" -o "requirements/$group.txt"
 done
+compile --group release -c requirements/dev.txt -o requirements/release.txt
 for folder in examples/nodejs examples/redis/express tests/redis_suites/programs/bullmq; do
     (cd "$folder" && npm install --package-lock-only --silent --no-audit --no-fund)
 done
