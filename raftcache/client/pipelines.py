@@ -11,9 +11,9 @@ the client.
 import asyncio
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -23,6 +23,7 @@ from raftcache.client.flows.failure import CallFailure, response_lost
 from raftcache.client.flows.pipeline_state import GRACE_SECONDS, F, OperationOutcome, PipelineState
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.routes import NO_SHARD
+from raftcache.client.flows.tracing import ClientSpan
 from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import PIPELINE, Operation
@@ -57,6 +58,7 @@ class Pipeline(PipelineMethods):
         self._driver = driver
         self._timeout = timeout
         self._window = window
+        self._trace = _PipelineTrace(driver.core)
         lock = threading.RLock()
         self._changed = threading.Condition(lock)
         """Guards the pipeline's state. It is notified when operations have completed, so that the window may have
@@ -75,7 +77,8 @@ class Pipeline(PipelineMethods):
         if not self._in_block.acquire(blocking=False):
             raise RuntimeError(_ALREADY_OPEN)
         try:
-            self._open()
+            with self._trace.opening():
+                self._open()
         except BaseException:
             self._in_block.release()
             raise
@@ -90,13 +93,14 @@ class Pipeline(PipelineMethods):
         try:
             self._close(wait=kind is None)
         finally:
+            self._trace.end()
             self._in_block.release()
 
     def _open(self) -> None:
         """Opens the pipeline's stream to a node that responds, and starts the writing and the reading thread."""
         # A stream to a dead node would fail at the first operation, so use the node that responds to a ping.
         core = self._driver.core
-        endpoint = self._driver.run(ping(core, timeout=self._timeout)).address
+        endpoint = self._trace.endpoint = self._driver.run(ping(core, timeout=self._timeout)).address
         self._stream = self._driver.open_stream(endpoint, PIPELINE)
         state = self._state = PipelineState(endpoint, self._timeout, self._window, core.clock, core.options.namespace)
         self._writer = threading.Thread(target=self._write, args=(state,), name="raftcache-pipeline", daemon=True)
@@ -188,6 +192,7 @@ class Pipeline(PipelineMethods):
         """Completes the futures of finished operations, and then wakes the callers that are blocked because too many
         operations were unfinished.
         """
+        self._trace.on_settled(settled)
         for one in settled:
             one.apply()
         with self._changed:
@@ -211,6 +216,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._driver = driver
         self._timeout = timeout
         self._window = window
+        self._trace = _PipelineTrace(driver.core)
         self._pump: _StreamPump[asyncio.Future[Any]] | None = None
         self._window_freed = asyncio.Event()
         """An event that every response sets, to wake the callers that wait for space in the window."""
@@ -224,7 +230,8 @@ class AsyncPipeline(AsyncPipelineMethods):
             raise RuntimeError(_ALREADY_OPEN)
         self._in_block = True
         try:
-            await self._open()
+            with self._trace.opening():
+                await self._open()
         except BaseException:
             self._in_block = False
             raise
@@ -239,12 +246,15 @@ class AsyncPipeline(AsyncPipelineMethods):
         try:
             await self._close(wait=kind is None)
         finally:
+            self._trace.end()
             self._in_block = False
 
     async def _open(self) -> None:
         """Opens the pipeline's stream to a node that responds, and starts the writing and the reading task."""
         # A stream to a dead node would fail at the first operation, so use the node that responds to a ping.
-        endpoint = (await self._driver.run(ping(self._driver.core, timeout=self._timeout))).address
+        endpoint = self._trace.endpoint = (
+            await self._driver.run(ping(self._driver.core, timeout=self._timeout))
+        ).address
         core = self._driver.core
         self._stream = stream = await self._driver.transport.open_stream(
             endpoint, PIPELINE, core.routes.cluster, core.authorization.current()
@@ -291,6 +301,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         were unfinished.
         """
         assert self._pump is not None
+        self._trace.on_settled(settled)
         for one in settled:
             one.apply()
         self._pump.state.on_delivered(settled)
@@ -306,6 +317,46 @@ def _avoid_endpoint_if_failing(core: ClientCore, state: PipelineState[Any]) -> N
     """
     if state.failing:
         core.routes.on_not_leader(NO_SHARD, state.endpoint, "")
+
+
+class _PipelineTrace:
+    """Records one OpenTelemetry span for each `with` block of a pipeline, if the application traces."""
+
+    def __init__(self, core: ClientCore) -> None:
+        self.endpoint = ""
+        """The `host:port` of the node that the pipeline has chosen, or empty until it has chosen one."""
+        self._tracer = core.tracer
+        self._span: ClientSpan | None = None
+        self._operations = 0
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Starts the pipeline's span, and makes it current while the pipeline's stream is opened in a `with` block, so
+        that the stream carries its trace context. The span ends if the opening fails.
+        """
+        if not self._tracer.is_active():
+            yield
+            return
+        self._span = self._tracer.start("PIPELINE")
+        try:
+            with self._span.as_current():
+                yield
+        except BaseException:
+            self.end()
+            raise
+
+    def on_settled(self, settled: list[OperationOutcome[F]]) -> None:
+        """Counts finished operations, and marks the pipeline's span as failed if one of them has failed."""
+        if (span := self._span) is not None:
+            self._operations += len(settled)
+            for one in settled:
+                span.record_outcome(one.error)
+
+    def end(self) -> None:
+        """Ends the pipeline's span, if it has one."""
+        if self._span is not None:
+            self._span.end(self.endpoint, operations=self._operations)
+        self._span, self._operations, self.endpoint = None, 0, ""
 
 
 class _StreamPump(Generic[F]):

@@ -16,5 +16,5 @@ driver (`sync_driver`, `async_driver`) performs the steps.
 - `leader_check`: decides whether a slow write keeps waiting or is sent again.
 - `authorization`: the header with the client's credentials, which follows a rotated secret.
 - `circuit_breaker`: lets cached functions fail fast during an outage.
-- `trace_context`: reads the application's current OpenTelemetry span.
+- `tracing`: the OpenTelemetry spans of calls, and the trace context that requests carry.
 """

@@ -17,6 +17,7 @@ from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry
 from raftcache.client.flows.sessions import Ticket
 from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause
+from raftcache.client.flows.tracing import operation_name
 from raftcache.client.flows.unary import allows_stale, make_attempt, refresh_shard_map, stamp, take_ticket
 from raftcache.client.model.arguments import check_list
 from raftcache.client.model.errors import ClientClosed
@@ -70,6 +71,22 @@ class BatchRun:
         """Sends and retries the operations until each has a result or an error, and returns these in the order of the
         operations.
         """
+        return self._run_in_span() if self._pending and self._core.tracer.is_active() else self._run_rounds()
+
+    def _run_in_span(self) -> Flow[list[Outcome]]:
+        """Runs the batch in an OpenTelemetry span, which fails if any operation does, and returns the outcomes."""
+        span = self._core.tracer.start(operation_name([item.operation.kind.method for item in self._pending]))
+        try:
+            with span.as_current():
+                outcomes = yield from self._run_rounds()
+            for outcome in outcomes:
+                span.record_outcome(outcome)
+            return outcomes
+        finally:
+            span.end(self._retry.endpoint, operations=len(self._outcomes))
+
+    def _run_rounds(self) -> Flow[list[Outcome]]:
+        """Sends the pending operations in rounds until none is left, and returns the result or error of each."""
         try:
             while self._pending:
                 candidates: list[_BatchItem] = []

@@ -25,6 +25,7 @@ from raftcache.client.flows.circuit_breaker import CircuitBreaker
 from raftcache.client.flows.failure import REDIS_PORT, CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
+from raftcache.client.flows.tracing import ClientTracer
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.model.options import ClientOptions
 from raftcache.client.model.results import CacheStats, Entry
@@ -87,7 +88,18 @@ class ClientCore:
     its sessions for exactly-once writes, and its circuit breaker.
     """
 
-    __slots__ = ("authorization", "breaker", "cache", "clock", "closed", "options", "random", "routes", "sessions")
+    __slots__ = (
+        "authorization",
+        "breaker",
+        "cache",
+        "clock",
+        "closed",
+        "options",
+        "random",
+        "routes",
+        "sessions",
+        "tracer",
+    )
 
     def __init__(self, options: ClientOptions, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
         self.options = options
@@ -101,6 +113,7 @@ class ClientCore:
         self.authorization = AuthorizationHeader(options.credentials, clock)
         self.breaker = CircuitBreaker(clock)
         """Lets `@cached` functions fail fast during an outage. Other calls ignore it."""
+        self.tracer = ClientTracer(options.namespace)
         self.cache: ReadCache | None = None
         self.closed = False
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
-from raftcache.client.flows.trace_context import current_traceparent
+from raftcache.client.flows.tracing import current_traceparent
 from raftcache.client.model.ops import UnaryMethod
 
 T = TypeVar("T")

@@ -17,6 +17,7 @@ from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, 
 from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.flows.sessions import Ticket, WriteSession, WriteSessions
 from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Step, WaitFor
+from raftcache.client.flows.tracing import operation_name
 from raftcache.client.model.errors import ClientClosed, ConditionFailed
 from raftcache.client.model.ops import CLOSE_SESSION, GET, OPEN_SESSION, SHARD_MAP, Operation, UnaryMethod
 from raftcache.client.model.options import check_consistency
@@ -85,6 +86,26 @@ def send_with_retries(
     to any replica.
     Raises: `AmbiguousResult` if a write may have been applied; `DeadlineExceeded`; the node's error if no retry can
     help.
+    """
+    flow = _send_attempts(core, retry, method, message, slot, writes=writes, stale=stale)
+    return _in_span(core, retry, method, flow) if core.tracer.is_active() else flow
+
+
+def _in_span(core: ClientCore, retry: RetryState, method: UnaryMethod, flow: Flow[T]) -> Flow[T]:
+    """Runs `flow`, which sends one request of `method` with retries, in an OpenTelemetry span, and returns its result."""
+    span = core.tracer.start(operation_name([method]))
+    try:
+        with span.as_current():
+            return (yield from flow)
+    finally:
+        span.end(retry.endpoint, attempts=retry.attempts)
+
+
+def _send_attempts(
+    core: ClientCore, retry: RetryState, method: UnaryMethod, message: Any, slot: int, *, writes: bool, stale: bool
+) -> Flow[Any]:
+    """Sends attempts of one request for the hash slot `slot` until one succeeds, and returns its response message.
+    Raises: `RaftCacheError` at the deadline, or if no retry can help.
     """
     routes = core.routes
     # A request that names only a lease has no namespace.

@@ -20,6 +20,7 @@ import grpc.aio
 
 from raftcache.client.flows.failure import CallFailure, attempt_timed_out, client_closed
 from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall, RunFlow
+from raftcache.client.flows.tracing import current_traceparent
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.options import ClientOptions, Tls, request_metadata
 from raftcache.client.transport.async_transport import AsyncTransport
@@ -248,7 +249,8 @@ class _GrpcioStream:
         self._done = False
         try:
             method = use.channel.stream_stream(path)
-            self._call = method(iter(self._requests.get, None), metadata=request_metadata(cluster, authorization))
+            metadata = request_metadata(cluster, authorization, current_traceparent())
+            self._call = method(iter(self._requests.get, None), metadata=metadata)
         except ValueError:
             raise ClientClosed("the client is closed") from None
         self._call.add_done_callback(lambda _: self._read_credits.release(UNREAD_MESSAGES_MAX))

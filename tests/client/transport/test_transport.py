@@ -24,6 +24,7 @@ from raftcache.client.flows import pipeline_state
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.steps import ClientCall
+from raftcache.client.flows.tracing import ClientTracer
 from raftcache.client.model.errors import AmbiguousResult
 from raftcache.client.model.ops import PIPELINE
 from raftcache.client.model.options import ClientOptions
@@ -834,6 +835,7 @@ async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.Mo
             clock=SystemClock(),
             routes=ClientRoutes(("a:1",), direct=False, random=Random(1)),
             options=SimpleNamespace(namespace=""),
+            tracer=ClientTracer(""),
             authorization=SimpleNamespace(current=lambda: ""),
         )
         driver: Any = SimpleNamespace(core=core, run=run, transport=pair.transport)

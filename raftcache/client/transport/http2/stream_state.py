@@ -11,8 +11,9 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from raftcache.client.flows.failure import CallFailure, never_sent, response_lost
+from raftcache.client.flows.tracing import current_traceparent
 from raftcache.client.transport.http2.exchange import STREAM_WINDOW, CallOutcome, Exchange, failure_from_refusal
-from raftcache.net.http2.grpc_wire import WireError, frame_message
+from raftcache.net.http2.grpc_wire import TRACEPARENT_FIELD, WireError, frame_message
 
 if TYPE_CHECKING:
     from raftcache.client.transport.http2.exchange import CallConnection
@@ -32,12 +33,14 @@ class StreamState(Exchange):
     for asyncio.
     """
 
-    __slots__ = ("_ended", "_ending", "_messages", "_queued_before_connect", "_unread", "failure")
+    __slots__ = ("_ended", "_ending", "_messages", "_queued_before_connect", "_traceparent", "_unread", "failure")
 
     def __init__(self, endpoint: str, path: str, cluster: str, authorization: str) -> None:
         super().__init__(endpoint, path, None, cluster, authorization)
         self.grace_seconds = STREAM_GRACE_SECONDS
         self.failure: CallFailure | None = None
+        self._traceparent = current_traceparent()
+        """The W3C trace context of the span in which the stream was opened, or empty if there was none."""
         self._messages: deque[bytes] = deque()
         self._unread = 0
         """The total bytes of the received messages that the user has not read."""
@@ -112,9 +115,10 @@ class StreamState(Exchange):
         before there was a connection.
         """
         sender = connection.http2.sender
-        sender.send_headers(
-            stream, connection.request_headers(self.path, self.timeout, self.cluster, self.authorization).head
-        )
+        head = connection.request_headers(self.path, self.timeout, self.cluster, self.authorization).head
+        if self._traceparent:
+            head = (*head, (TRACEPARENT_FIELD, self._traceparent.encode()))
+        sender.send_headers(stream, head)
         early, self._queued_before_connect = self._queued_before_connect, []
         if early:
             sender.send_data(stream, early)

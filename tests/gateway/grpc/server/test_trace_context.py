@@ -48,7 +48,7 @@ async def test_calls_carry_the_current_span(kind: str, transport: Transport) -> 
 def test_the_client_does_not_import_opentelemetry() -> None:
     """An application that does not trace needs no such package."""
     program = (
-        "import sys; from raftcache.client.flows.trace_context import current_traceparent; "
+        "import sys; from raftcache.client.flows.tracing import current_traceparent; "
         "print([current_traceparent(), 'opentelemetry' in sys.modules])"
     )
     assert "['', False]\n" == subprocess.check_output([sys.executable, "-c", program], text=True)
