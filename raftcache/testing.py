@@ -74,7 +74,7 @@ def _raftcache_nodes(
     which further `raftcache dev` commands find it, and the administrator's password if access control is on.
     """
     directory = tmp_path_factory.mktemp("raftcache")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCACHE_")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTCACHE_", "OTEL_"))}
     environment |= {"XDG_STATE_HOME": str(directory), "TMPDIR": str(directory)}
     shape = [f"--{name}={pytestconfig.getini(f'raftcache_{name}')}" for name in ("nodes", "shards")]
     shape += ["--auth"] if pytestconfig.getini("raftcache_auth") else []

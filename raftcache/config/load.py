@@ -12,7 +12,7 @@ Rules of this file:
 
 Environment variables are named `RAFTCACHE_SECTION__KEY`, with two underscores. Those with a single one, such as
 `RAFTCACHE_ENDPOINTS`, are for the client and are ignored here. `STATE_DIRECTORY`, which systemd and the container image
-set, only replaces the default of `node.data_dir`.
+set, only replaces the default of `node.data_dir`, and `OTEL_TRACES_EXPORTER` that of `telemetry.tracing`.
 """
 
 import difflib
@@ -78,6 +78,9 @@ def load(
     # Later sources win.
     if state_directory := (environ or {}).get("STATE_DIRECTORY", "").partition(":")[0]:
         found["node", "data_dir"] = RawSetting(state_directory, "environment variable STATE_DIRECTORY")
+    # Other programs read this variable too, so an exporter that nodes lack is no error.
+    if (exporter := (environ or {}).get("OTEL_TRACES_EXPORTER")) in ("otlp", "console"):
+        found["telemetry", "tracing"] = RawSetting(exporter, "environment variable OTEL_TRACES_EXPORTER")
     if path is not None:
         found.update(_from_file(path))
     found.update(_from_environment(environ or {}))

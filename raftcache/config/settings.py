@@ -816,7 +816,10 @@ class TelemetrySection:
         0.01,
         description="The fraction of requests that are traced, among those whose caller made no sampling decision.",
     )
-    otlp_endpoint: str = _text("http://127.0.0.1:4317", description="The gRPC address of the OpenTelemetry collector.")
+    otlp_endpoint: str = _text(
+        "",
+        description="The URL of the OpenTelemetry collector. Empty means OTEL_EXPORTER_OTLP_ENDPOINT, or else this host.",
+    )
     shard_metrics_max: int = _count(
         256,
         0,

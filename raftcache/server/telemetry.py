@@ -73,7 +73,7 @@ def open_telemetry(config: Config, clock: Clock, node: NodeId, name: str) -> Nod
         telemetry.tracing,
         sample_ratio=telemetry.trace_sample_ratio,
         otlp_endpoint=telemetry.otlp_endpoint,
-        attributes=fields,
+        attributes={"service.instance.id": str(node), "raftcache.node.name": name},
     )
     problem_times, journal = (
         ProblemTimes(clock.wall_ms),

@@ -227,18 +227,29 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
 
 SPAN_GATEWAY = "gateway"
 """The span of a request on the node that the client sent it to."""
+SPAN_FORWARD = "forward"
+"""The span from forwarding a request to another node until that node responds."""
 SPAN_FORWARDED = "forwarded"
 """The span of a request on the node that it was forwarded to."""
 SPAN_PROPOSE = "propose"
 """The span from passing a request to the shard's leader until its reply is known."""
 SPAN_FSYNC = "fsync"
-"""The span of one write and fdatasync of the log. It is linked to the requests in that write."""
+"""The span of the fdatasync that makes a write durable in the leader's log."""
 SPAN_REPLICATE = "replicate"
 """The span from appending a log entry until it is committed."""
 SPAN_APPLY = "apply"
 """The span of applying one log entry to the state machine."""
 
-SPANS = (SPAN_GATEWAY, SPAN_FORWARDED, SPAN_PROPOSE, SPAN_FSYNC, SPAN_REPLICATE, SPAN_APPLY)
+SPANS = {
+    SPAN_GATEWAY: "SERVER",
+    SPAN_FORWARD: "CLIENT",
+    SPAN_FORWARDED: "SERVER",
+    SPAN_PROPOSE: "INTERNAL",
+    SPAN_FSYNC: "INTERNAL",
+    SPAN_REPLICATE: "INTERNAL",
+    SPAN_APPLY: "INTERNAL",
+}
+"""The OpenTelemetry span kind of each span that a node records, by the span's name."""
 
 
 # --- Metrics ------------------------------------------------------------------------------------------------------

@@ -1,24 +1,28 @@
-"""Traces requests and the batches that carry them with OpenTelemetry. With tracing off it costs nothing.
+"""Traces the requests on a node with OpenTelemetry. With tracing off it costs nothing.
 
 Rules of this file:
 - Traced code knows only two small protocols, `Tracer` and `Span`. With tracing off both are stateless objects whose
   methods return at once, and OpenTelemetry is not imported.
-- A request's span starts where the request arrives, and is passed along. A batch's span (`fsync`, `apply`) serves many
-  requests, so it has links to them instead of a parent. Code checks `span.recording` before it gathers attributes.
+- A request's span starts where the request arrives, and is passed along. Code checks `span.recording` before it gathers
+  attributes.
 - Spans carry shards, terms, indexes and counts, never keys or values.
 - Sampling is decided once, at a request's root span, by a ratio, unless the caller has already decided (W3C
   `traceparent`).
+- The SDK reads the standard `OTEL_*` variables, so this file passes no argument that would hide one of them.
 """
 
 import importlib
+import os
+import socket
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
 from raftcache.errors import ConfigError
 from raftcache.telemetry.names import SPANS
+from raftcache.version import VERSION
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
@@ -69,11 +73,9 @@ class Tracer(Protocol):
         """Whether tracing is on. If not, every span is `NO_SPAN`."""
         ...
 
-    def start(
-        self, name: str, *, parent: Span | None = None, traceparent: str = "", links: Sequence[Span] = ()
-    ) -> Span:
+    def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
         """Starts a span whose name is one of `names.SPANS`. Its parent is `parent`, or the span of another process that
-        `traceparent` names. `links` are related spans, such as the requests in a batch.
+        `traceparent` names.
         """
         ...
 
@@ -120,11 +122,9 @@ class _NoTracer:
     __slots__ = ()
     active = False
 
-    def start(
-        self, name: str, *, parent: Span | None = None, traceparent: str = "", links: Sequence[Span] = ()
-    ) -> Span:
+    def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
         """Returns `NO_SPAN`, which records nothing, because tracing is off."""
-        del name, parent, traceparent, links
+        del name, parent, traceparent
         return NO_SPAN
 
     def close(self) -> None:
@@ -143,10 +143,11 @@ def make_tracer(
     kind: str, *, sample_ratio: float, otlp_endpoint: str = "", attributes: Mapping[str, str] | None = None
 ) -> Tracer:
     """Returns the tracer for the setting `telemetry.tracing`: `off`, `otlp`, or `console` for standard error.
+    `attributes` describe the node, and are added to the resource of all its spans.
 
     Raises: `ConfigError` with the install command, if the packages for it are missing.
     """
-    if kind == "off":
+    if kind == "off" or os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true":
         return NO_TRACER
     assert kind in ("otlp", "console"), kind
     exporter = _console_exporter() if kind == "console" else _otlp_exporter(otlp_endpoint)
@@ -169,11 +170,20 @@ def _console_exporter() -> "SpanExporter":
 
 
 def _otlp_exporter(endpoint: str) -> "SpanExporter":
-    """Returns an OpenTelemetry exporter that sends spans to the collector at `endpoint` over gRPC, without TLS for
-    `http://`. Raises: `ConfigError` if its package is not installed.
+    """Returns an OpenTelemetry exporter that sends spans to the collector at the URL `endpoint`. The variables
+    `OTEL_EXPORTER_OTLP_*` choose the protocol, and the collector if `endpoint` is empty.
+
+    Raises: `ConfigError` if the protocol is not supported, or its package is not installed.
     """
-    module = _require("opentelemetry.exporter.otlp.proto.grpc.trace_exporter", kind="otlp", extra="server,otlp")
-    exporter: SpanExporter = module.OTLPSpanExporter(endpoint=endpoint, insecure=endpoint.startswith("http://"))
+    protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+    package = {"grpc": "grpc", "http/protobuf": "http"}.get(protocol or "grpc")
+    if package is None:
+        raise ConfigError(
+            f"OTEL_EXPORTER_OTLP_PROTOCOL and OTEL_EXPORTER_OTLP_TRACES_PROTOCOL take grpc or http/protobuf, not {protocol!r}",
+            metadata={"path": "telemetry.tracing"},
+        )
+    module = _require(f"opentelemetry.exporter.otlp.proto.{package}.trace_exporter", kind="otlp", extra="server,otlp")
+    exporter: SpanExporter = module.OTLPSpanExporter(endpoint=endpoint or None)
     return exporter
 
 
@@ -191,15 +201,16 @@ def _require(module: str, *, kind: str, extra: str) -> ModuleType:
 
 def _provider(processor: "SpanProcessor", sample_ratio: float, attributes: Mapping[str, str]) -> "TracerProvider":
     """Returns an OpenTelemetry tracer provider that samples `sample_ratio` of new traces and passes their spans to
-    `processor`.
+    `processor`. The `OTEL_*` variables override the sampler and the resource `attributes`.
     """
-    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 
+    own = {"service.name": "raftcache", "service.version": VERSION, "host.name": socket.gethostname(), **attributes}
     provider = TracerProvider(
-        sampler=ParentBasedTraceIdRatio(sample_ratio),
-        resource=Resource.create({"service.name": "raftcache", **attributes}),
+        sampler=None if os.environ.get("OTEL_TRACES_SAMPLER") else ParentBasedTraceIdRatio(sample_ratio),
+        resource=Resource.create({**own, "process.pid": os.getpid()}).merge(OTELResourceDetector().detect()),
         shutdown_on_exit=False,
     )
     provider.add_span_processor(processor)
@@ -219,13 +230,11 @@ class _OtelTracer:
         self._api = trace
         self._propagator = TraceContextTextMapPropagator()
         self._provider = provider
-        self._tracer = provider.get_tracer("raftcache")
+        self._tracer = provider.get_tracer("raftcache.node", VERSION)
 
-    def start(
-        self, name: str, *, parent: Span | None = None, traceparent: str = "", links: Sequence[Span] = ()
-    ) -> Span:
+    def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
         """Starts an OpenTelemetry span below `parent`, or else below the remote span that the W3C `traceparent` names,
-        or else as a new trace. `links` are related spans.
+        or else as a new trace.
         """
         from opentelemetry.context import Context
 
@@ -237,9 +246,7 @@ class _OtelTracer:
         elif traceparent:
             # What cannot be read counts as absent.
             context = self._propagator.extract({"traceparent": traceparent}, context)
-        linked = [self._api.Link(link.inner.get_span_context()) for link in links if isinstance(link, _OtelSpan)]
-        span = self._tracer.start_span(name, context=context, links=linked)
-        return _OtelSpan(span)
+        return _OtelSpan(self._tracer.start_span(name, context=context, kind=self._api.SpanKind[SPANS[name]]))
 
     def close(self) -> None:
         """Exports the remaining spans and shuts OpenTelemetry down, waiting at most `CLOSE_SECONDS`."""
@@ -274,6 +281,7 @@ class _OtelSpan:
         if error:
             from opentelemetry.trace import Status, StatusCode
 
+            self.inner.set_attribute("error.type", error)
             self.inner.set_status(Status(StatusCode.ERROR, error))
         self.inner.end()
 

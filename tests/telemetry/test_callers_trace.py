@@ -6,7 +6,9 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
-from raftcache.shard.replica.tracing import TracingSubmitter
+from raftcache.ids import Index, ShardId, Term
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.shard.replica.tracing import REQUESTS_PER_PARENT_MAX, EntryTraces, TracingSubmitter
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
@@ -44,6 +46,25 @@ def test_every_request_of_a_call_is_a_child_of_the_callers_span(
     assert [(TRACE, CALLER_SPAN)] * len(node.requests) == parents != []
 
 
+def test_a_large_batch_adds_a_bounded_number_of_spans(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The operations beyond the limit are served without a span."""
+    monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": SAMPLED})
+    node, (tracer, exporter) = MemoryNode(), recorded()
+    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
+    caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"%d" % number) for number in range(200)]))
+    assert (200, REQUESTS_PER_PARENT_MAX) == (len(node.requests), len(exporter.get_finished_spans()))
+
+
+def test_a_replaced_entry_is_not_shown_as_committed() -> None:
+    """Its spans fail when the entry of a later leader is applied at its index."""
+    tracer, exporter = recorded()
+    traces = EntryTraces(tracer, ShardId(1))
+    traces.on_proposed(Index(5), Term(1), [Request(0, Put(b"k", b""), slot_of(b"k"), 0, span=tracer.start("gateway"))])
+    assert [] == traces.start_apply(LogEntry(index=Index(5), term=Term(2), kind=EntryKind.COMMANDS, data=b""))
+    ended = {span.name: span.status.description for span in exporter.get_finished_spans()}
+    assert {"replicate": "NOT_LEADER", "propose": "NOT_LEADER"} == ended
+
+
 def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[str, str]]:
     """The name of each span in the caller's trace, and the name of its parent."""
     tracer, exporter = recorded(ratio)
@@ -64,7 +85,15 @@ def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[st
 
 def test_a_forwarded_request_stays_in_the_callers_trace() -> None:
     """The leader's spans descend from the gateway's, though neither node would have sampled the request."""
-    expected = [("forwarded", "gateway"), ("gateway", "caller"), ("propose", "forwarded")]
+    expected = [
+        ("apply", "propose"),
+        ("forward", "gateway"),
+        ("forwarded", "forward"),
+        ("fsync", "propose"),
+        ("gateway", "caller"),
+        ("propose", "forwarded"),
+        ("replicate", "propose"),
+    ]
     assert expected == spans_of_a_forwarded_put(SAMPLED, ratio=0.0)
 
 

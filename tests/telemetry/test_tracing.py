@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from raftcache.config.load import load
 from raftcache.errors import ConfigError
 from raftcache.telemetry import names, tracing
 from raftcache.telemetry.tracing import NO_SPAN, NO_TRACER, make_tracer
@@ -50,14 +51,14 @@ def test_off_imports_nothing_of_opentelemetry() -> None:
     assert "[]" == done.stdout.strip()
 
 
-def test_spans_have_parents_links_attributes_and_errors() -> None:
-    """A request's span is the parent of its proposal; a batch is linked to the requests in it."""
+def test_spans_have_parents_kinds_attributes_and_errors() -> None:
+    """A request's span is the parent of its proposal, and only the former is a server span."""
     tracer, exporter = recorded()
     request = tracer.start(names.SPAN_GATEWAY)
     assert request.recording
     propose = tracer.start(names.SPAN_PROPOSE, parent=request)
     propose.set("shard", 3)
-    fsync = tracer.start(names.SPAN_FSYNC, links=[request, NO_SPAN])
+    fsync = tracer.start(names.SPAN_FSYNC, parent=propose)
     fsync.end()
     propose.end("NOT_LEADER")
     propose.end()
@@ -69,10 +70,9 @@ def test_spans_have_parents_links_attributes_and_errors() -> None:
     parent = spans[names.SPAN_PROPOSE].parent
     assert parent is not None
     assert gateway.context.span_id == parent.span_id
-    assert {"raftcache.shard": 3} == dict(spans[names.SPAN_PROPOSE].attributes or {})
+    assert {"raftcache.shard": 3, "error.type": "NOT_LEADER"} == dict(spans[names.SPAN_PROPOSE].attributes or {})
     assert "NOT_LEADER" == spans[names.SPAN_PROPOSE].status.description
-    assert spans[names.SPAN_FSYNC].parent is None
-    assert [gateway.context.span_id] == [link.context.span_id for link in spans[names.SPAN_FSYNC].links]
+    assert ["INTERNAL", "INTERNAL", "SERVER"] == [span.kind.name for span in spans.values()]
     tracer.close()
 
 
@@ -99,6 +99,33 @@ def test_the_callers_decision_wins_over_the_ratio() -> None:
     tracer.start(names.SPAN_GATEWAY, traceparent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01").end()
     assert 1 == len(exporter.get_finished_spans())
     tracer.close()
+
+
+def test_standard_variables_override_the_resource_and_the_sampler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's own attributes stay where no variable replaces them."""
+    monkeypatch.setenv("OTEL_SERVICE_NAME", "sessions")
+    monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "host.name=h1")
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "always_on")
+    tracer, exporter = recorded(ratio=0.0)
+    tracer.start(names.SPAN_GATEWAY).end()
+    (span,) = exporter.get_finished_spans()
+    assert ["sessions", "h1", "1"] == [span.resource.attributes[name] for name in ("service.name", "host.name", "node")]
+
+
+def test_standard_variables_switch_tracing_on_and_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's setting overrides OTEL_TRACES_EXPORTER, and OTEL_SDK_DISABLED overrides both."""
+    assert "otlp" == load(environ={"OTEL_TRACES_EXPORTER": "otlp"}).telemetry.tracing
+    assert "off" == load(environ={"OTEL_TRACES_EXPORTER": "none"}).telemetry.tracing
+    assert "off" == load(environ={"OTEL_TRACES_EXPORTER": "otlp"}, flags={"telemetry.tracing": "off"}).telemetry.tracing
+    monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
+    assert NO_TRACER is make_tracer("otlp", sample_ratio=1.0)
+
+
+def test_an_unknown_export_protocol_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the protocols that exist."""
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json")
+    with pytest.raises(ConfigError, match="grpc or http/protobuf"):
+        make_tracer("otlp", sample_ratio=1.0)
 
 
 def test_an_exception_marks_its_span_by_class_alone() -> None:

@@ -39,8 +39,7 @@ from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.wal.wal import ReplicaWrite, Wal
-from raftcache.telemetry.names import SPAN_FSYNC
-from raftcache.telemetry.tracing import NO_SPAN, Span
+from raftcache.telemetry.tracing import Span
 
 READIES_HELD_MAX = 10_000
 """The most `Ready`s that wait for the log before those with nothing but messages are dropped, as if the network had
@@ -195,7 +194,7 @@ class LogWriter:
         if not wrote:
             self._on_persisted(group)
             return
-        span = self._fsync_span(group) if self._tracer.active else NO_SPAN
+        spans = self._start_fsync_spans(group) if self._tracer.active else []
         took_ns = 0
 
         def sync() -> None:
@@ -208,7 +207,7 @@ class LogWriter:
         proposed = sum(len(batch) for replica, ready in group for batch in replica.writes.batches_in(ready.entries))
         others = len(self._pending) > proposed
         self._run_disk_work(
-            sync, lambda: self._on_synced(group, took_ns, span), began_ns=began_ns, synced=True, others=others
+            sync, lambda: self._on_synced(group, took_ns, spans), began_ns=began_ns, synced=True, others=others
         )
 
     def finish_turn(self) -> None:
@@ -359,11 +358,12 @@ class LogWriter:
         self.syncing = True
         self._scheduler.run_blocking(timed, finished)
 
-    def _on_synced(self, batch: list[ReplicaReady], took_ns: int, span: Span) -> None:
+    def _on_synced(self, batch: list[ReplicaReady], took_ns: int, spans: list[Span]) -> None:
         """Records the duration of a finished sync, reports its batch as durable, and sends the messages that waited for
         it.
         """
-        span.end()
+        for span in spans:
+            span.end()
         self._sync_mean_ns += (took_ns - self._sync_mean_ns) // 16
         self._observer.synced(took_ns)
         self._on_persisted(batch)
@@ -403,17 +403,14 @@ class LogWriter:
             size += data_bytes_of(ready.entries)
         self._observer.wrote(entries=entries, commands=commands, written_bytes=size)
 
-    def _fsync_span(self, batch: list[ReplicaReady]) -> Span:
-        """Starts the tracing span of a batch's sync, linked to its sampled requests. Returns `NO_SPAN` if it has
-        none.
-        """
-        links = [
+    def _start_fsync_spans(self, batch: list[ReplicaReady]) -> list[Span]:
+        """Starts and returns a tracing span for each sampled write that the sync of `batch` makes durable."""
+        return [
             span
             for replica, ready in batch
             if replica.traces is not None
-            for span in replica.traces.propose_spans(ready.entries)
+            for span in replica.traces.start_fsync(ready.entries)
         ]
-        return self._tracer.start(SPAN_FSYNC, links=links) if links else NO_SPAN
 
 
 def _do_nothing() -> None:

@@ -391,7 +391,7 @@ class Replica:
         """
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         results: list[Result] = []
-        span = self.traces.start_apply(entry.index) if self.traces is not None else None
+        spans = self.traces.start_apply(entry) if self.traces is not None else None
         if machine.mid_entry:
             held_reads = machine.mid_command and self.reads.can_serve()
             results = machine.resume(self._step_bytes)
@@ -418,8 +418,9 @@ class Replica:
             if self._pauses_between_entries:
                 budget.exhaust()
         self.writes.on_applied(entry, results, complete=complete)
-        if span is not None and self.traces is not None:
-            span.end()
+        if spans and self.traces is not None:
+            for span in spans:
+                span.end()
             if complete:
                 self.traces.finish(entry.index)
 

@@ -1,23 +1,51 @@
-"""The OpenTelemetry spans of requests, and of the log entries that carry them. They exist only while tracing is on.
+"""The OpenTelemetry spans of requests on a node. They exist only while tracing is on.
 
-    gateway ──────────────────────────────────────────► reply        (one per request, `TracingSubmitter`)
-       └─ propose ──────────────────────────────► applied            (child, one per write)
-                  replicate: append ──► commit    apply: ──►          (per entry, linked to its sampled requests)
-                  fsync: write + fdatasync                            (per batch of the node, linked likewise)
+    gateway                        until the reply; a child of the caller's span, if the call names one
+      └─ forward                   until the leader's node responds, if that is another node
+           └─ forwarded            the same request on that node
+                └─ propose         from the append of a write until it is applied
+                     ├─ fsync      the leader's own fdatasync
+                     ├─ replicate  until the commit
+                     └─ apply
 
-The gateway span is a child of the caller's span, if the call names one. A sampled request that is forwarded gets a span
-`forwarded` on the other node, between gateway and propose. The spans of entries and batches serve many traces, so they
-have links and no parent.
+One sync or log entry serves many writes. Each sampled write gets its own spans for them, so that its trace is complete.
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, ShardId
+from raftcache.errors import NotLeader, RaftCacheError
+from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.messages import LogEntry
 from raftcache.shard.request import Reply, ReplySink, Request, Submitter
-from raftcache.telemetry.names import SPAN_APPLY, SPAN_FORWARDED, SPAN_GATEWAY, SPAN_PROPOSE, SPAN_REPLICATE
+from raftcache.telemetry.names import (
+    SPAN_APPLY,
+    SPAN_FORWARD,
+    SPAN_FORWARDED,
+    SPAN_FSYNC,
+    SPAN_GATEWAY,
+    SPAN_PROPOSE,
+    SPAN_REPLICATE,
+)
 from raftcache.telemetry.tracing import Span, Tracer
+
+REQUESTS_PER_PARENT_MAX = 128
+"""The most requests that a node traces below one span of a caller. Without it, a sampled pipeline would put millions
+of spans into one trace. It equals OpenTelemetry's default limit on the events and links of a span.
+"""
+PARENTS_MAX = 1024
+"""The most spans of callers for which a node counts the traced requests. At this number, all counts start again."""
+TRACEPARENT_LENGTH = 55
+"""The characters of a W3C `traceparent` that identify a span. Later versions of the format may append more."""
+
+
+@dataclass(slots=True)
+class _TracedEntry:
+    """The term of a proposed log entry, and the `propose` and `replicate` span of each sampled write in it."""
+
+    term: Term
+    proposes: list[Span]
+    replicates: list[Span]
 
 
 class EntryTraces:
@@ -26,50 +54,62 @@ class EntryTraces:
     def __init__(self, tracer: Tracer, shard: ShardId) -> None:
         self._tracer = tracer
         self._shard = shard
-        self._open: dict[Index, tuple[Span, list[Span]]] = {}
-        """For each log index, the entry's `replicate` span and the `propose` span of each sampled request in it."""
+        self._open: dict[Index, _TracedEntry] = {}
 
-    def on_proposed(self, index: Index, requests: Iterable[Request]) -> None:
-        """Starts the spans for `requests`, which were appended as the entry at `index`. It does nothing if none of them
-        is sampled.
+    def on_proposed(self, index: Index, term: Term, requests: Iterable[Request]) -> None:
+        """Starts the spans for `requests`, which were appended as the entry at `index` in `term`. It does nothing if
+        none of them is sampled.
         """
-        proposes = []
-        for request in requests:
-            if request.span is not None and request.span.recording:
-                span = self._tracer.start(SPAN_PROPOSE, parent=request.span)
-                span.set("shard", self._shard)
-                span.set("index", index)
-                proposes.append(span)
-        if proposes:
-            replicate = self._tracer.start(SPAN_REPLICATE, links=proposes)
-            replicate.set("shard", self._shard)
-            replicate.set("index", index)
-            self._open[index] = (replicate, proposes)
+        sampled = [request.span for request in requests if request.span is not None and request.span.recording]
+        if sampled:
+            self.finish(index, NotLeader.reason)
+            proposes = self._start_below(sampled, SPAN_PROPOSE, index)
+            self._open[index] = _TracedEntry(term, proposes, self._start_below(proposes, SPAN_REPLICATE, index))
 
-    def propose_spans(self, entries: Sequence[LogEntry]) -> list[Span]:
-        """Returns the `propose` spans of the sampled requests in `entries`."""
-        return [span for entry in entries if entry.index in self._open for span in self._open[entry.index][1]]
+    def start_fsync(self, entries: Sequence[LogEntry]) -> list[Span]:
+        """Starts and returns an `fsync` span for each sampled write in `entries`."""
+        spans: list[Span] = []
+        for entry in entries:
+            traced = self._open.get(entry.index)
+            if traced is not None and traced.term == entry.term:
+                spans += self._start_below(traced.proposes, SPAN_FSYNC, entry.index)
+        return spans
 
-    def start_apply(self, index: Index) -> Span | None:
-        """Ends the `replicate` span of the committed entry at `index`, and returns a new `apply` span. Returns None if
-        no request in the entry is sampled.
+    def start_apply(self, entry: LogEntry) -> list[Span]:
+        """Ends the `replicate` spans of the committed `entry`, and returns a new `apply` span for each sampled write in
+        it. If another leader's entry has replaced the proposed one, the spans of that one end as failed.
         """
-        found = self._open.get(index)
-        if found is None:
-            return None
-        replicate, proposes = found
-        replicate.end()
-        apply = self._tracer.start(SPAN_APPLY, links=proposes)
-        apply.set("shard", self._shard)
-        apply.set("index", index)
-        return apply
+        traced = self._open.get(entry.index)
+        if traced is None or traced.term != entry.term:
+            self.finish(entry.index, NotLeader.reason)
+            return []
+        for span in traced.replicates:
+            span.end()
+        return self._start_below(traced.proposes, SPAN_APPLY, entry.index)
 
-    def finish(self, index: Index) -> None:
-        """Ends all spans of the entry at `index`, whose requests now have their replies."""
-        found = self._open.pop(index, None)
-        if found is not None:
-            for span in (found[0], *found[1]):
-                span.end()
+    def finish(self, index: Index, error: str = "") -> None:
+        """Ends the open spans of the log entry at `index`, if it has any, as failed if `error` gives a reason."""
+        traced = self._open.pop(index, None)
+        if traced is not None:
+            for span in traced.replicates + traced.proposes:
+                span.end(error)
+
+    def _start_below(self, parents: list[Span], name: str, index: Index) -> list[Span]:
+        """Starts and returns one span called `name` below each of `parents`, for the log entry at `index`."""
+        spans = [self._tracer.start(name, parent=parent) for parent in parents]
+        for span in spans:
+            span.set("shard", self._shard)
+            span.set("index", index)
+        return spans
+
+
+def start_forward_spans(tracer: Tracer, requests: list[Request]) -> dict[Request, Span]:
+    """Starts and returns a `forward` span for each sampled one of `requests`, which are about to go to another node."""
+    return {
+        request: tracer.start(SPAN_FORWARD, parent=request.span)
+        for request in requests
+        if request.span is not None and request.span.recording
+    }
 
 
 class TracingSubmitter:
@@ -84,6 +124,8 @@ class TracingSubmitter:
         self._forwarded = forwarded
         self._node = node
         self._tracer = tracer
+        self._traced: dict[str, int] = {}
+        """The number of requests that have got a span, by the `traceparent` of their caller."""
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         """Starts a span for each request and submits them to the node. A span ends when its reply is delivered to
@@ -91,13 +133,25 @@ class TracingSubmitter:
         """
         spans: dict[int, Span] = {}
         for request in requests:
-            if self._forwarded and not request.traceparent:
+            if not self._admit(request.traceparent[:TRACEPARENT_LENGTH]):
                 continue
             name = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY
             request.span = self._tracer.start(name, traceparent=request.traceparent)
             request.span.set("operation", type(request.operation).__name__)
             spans[id(request.token)] = request.span
         self._node.submit(requests, _TracedSink(sink, spans))
+
+    def _admit(self, traceparent: str) -> bool:
+        """Returns whether a request whose caller's span is `traceparent` gets a span, and counts it if so."""
+        if not traceparent:
+            return not self._forwarded
+        count = self._traced.get(traceparent, 0)
+        if count == REQUESTS_PER_PARENT_MAX:
+            return False
+        if len(self._traced) == PARENTS_MAX:
+            self._traced.clear()
+        self._traced[traceparent] = count + 1
+        return True
 
 
 class _TracedSink:

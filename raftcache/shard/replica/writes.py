@@ -237,7 +237,7 @@ class PendingWrites:
             if self._timed_entry[1] != term:
                 self._timed_entry = (index, term, now_ns)
             if self._traces is not None:
-                self._traces.on_proposed(index, batch)
+                self._traces.on_proposed(index, term, batch)
 
     def _next_batch(self, machine: StateMachine) -> tuple[list[Request], list[Command | PutRun]]:
         """Takes the writes for one log entry from the queue. Returns their requests and the commands to encode, in

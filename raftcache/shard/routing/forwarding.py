@@ -21,6 +21,7 @@ from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import GetResult, Result, ScanResult, SessionStamp, result_bytes, value_bytes
+from raftcache.telemetry.tracing import Span
 
 FORMAT = 1
 REPLY_BYTES_MAX = 4 << 20
@@ -43,8 +44,12 @@ _TRACED = 8
 _MS = 1_000_000
 
 
-def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> bytes:
-    """Encodes `requests`, which all belong to `shard`, as one payload. Deadlines are encoded relative to `now_ns`."""
+def encode_requests(
+    shard: ShardId, requests: list[Request], now_ns: int, spans: dict[Request, Span] | None = None
+) -> bytes:
+    """Encodes `requests`, which all belong to `shard`, as one payload. Deadlines are encoded relative to `now_ns`.
+    `spans` has the span of each traced request, below which the receiving node continues the trace.
+    """
     parts = [_HEADER.pack(FORMAT, shard, len(requests))]
     for request in requests:
         body = encode_operation(request.operation)
@@ -53,7 +58,7 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
             flags |= _HAS_STAMP
         if request.ordered:
             flags |= _ORDERED
-        traceparent = request.span.traceparent() if request.span is not None and request.span.recording else ""
+        traceparent = spans[request].traceparent() if spans and request in spans else ""
         if traceparent:
             flags |= _TRACED
         left_ms = min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF)

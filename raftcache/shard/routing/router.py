@@ -43,7 +43,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.replica.tracing import TracingSubmitter
+from raftcache.shard.replica.tracing import TracingSubmitter, start_forward_spans
 from raftcache.shard.request import RETRY_READ, Consistency, ReplySink, Request, Submitter
 from raftcache.shard.routing.forwarding import (
     REPLY_BYTES_MAX,
@@ -413,8 +413,11 @@ class Router:
         """Forwards the requests in `part` to `node` in one RPC. `to_leader` says that the node is believed to lead the
         shard, so that the outcome updates the leader hint.
         """
+        spans = start_forward_spans(self._tracer, part) if self._tracer.active else {}
 
         def on_reply(response: bytes | RaftCacheError) -> None:
+            for span in spans.values():
+                span.end(response.reason if isinstance(response, RaftCacheError) else "")
             if self._pending.closed:
                 return
             if isinstance(response, RaftCacheError):
@@ -427,7 +430,7 @@ class Router:
             request.started = True
         self.forwarded += len(part)
         deadline_ns = max(request.deadline_ns for request in part)
-        self._rpc.call(node, FORWARD, encode_requests(shard, part, now_ns), on_reply, deadline_ns)
+        self._rpc.call(node, FORWARD, encode_requests(shard, part, now_ns, spans), on_reply, deadline_ns)
 
     def _on_response(
         self, shard: ShardId, node: NodeId, part: list[Request], response: bytes, *, to_leader: bool
