@@ -127,8 +127,8 @@ test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a
 test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
 	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
-test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
-	@for group in kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
+test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
+	@for group in server kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 
 # These are the layers that rely most on the standard library, and one real cluster.
@@ -146,8 +146,9 @@ conformance: setup $(EXAMPLES_NODE) ## Test both gRPC servers with several clien
 redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
 	$(BIN)/python -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
 
-# Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools.
-.venv-redis/.installed .venv-release/.installed: .venv-%/.installed: requirements/%.txt | setup
+# Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,
+# and the FastAPI example, whose instrumentation pins another release of OpenTelemetry.
+.venv-redis/.installed .venv-fastapi/.installed .venv-release/.installed: .venv-%/.installed: requirements/%.txt | setup
 	@$(BIN)/python -m venv --clear $(@D)
 	@$(call pip,$(@D)) install --no-compile --require-hashes -r $<
 	@touch $@

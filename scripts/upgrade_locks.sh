@@ -21,6 +21,7 @@ for group in s3 kubernetes redis mutants; do
 done
 # `make test-long` installs these two groups into one environment.
 compile --group plots -c requirements/dev.txt -c requirements/s3.txt -o requirements/plots.txt
+compile --group fastapi pyproject.toml -o requirements/fastapi.txt
 for group in fuzz proto; do
     compile --group "$group" -o "requirements/$group.txt"
 done
