@@ -131,9 +131,7 @@ class PendingWrites:
 
     def _is_urgent(self, request: Request) -> bool:
         """Returns whether `enqueue` puts this write ahead of the ordinary ones, which may be waiting for it."""
-        if isinstance(request.operation, (SplitOperation, Evict)):
-            return True
-        return bool(self._latches.by_slot) and self._latches.may_overtake(request)
+        return self._types_ahead_of(request) is not None
 
     def _reclaim_set_aside(self) -> None:
         """Takes the writes that wait for the caches of clients back into the queue, in the order of their arrival."""
@@ -170,15 +168,24 @@ class PendingWrites:
         """Queues a write for the leader's next log entry. The commands of a split go to the front, and then evictions.
         Right behind them go the writes that a transaction needs in order to finish while it has locked (latched) a hash slot.
         """
+        ahead = self._types_ahead_of(request)
+        if ahead is None:
+            self._queue.append(request)
+        else:
+            self._insert_behind(request, ahead)
+
+    def _types_ahead_of(self, request: Request) -> tuple[type[Operation], ...] | None:
+        """Returns the types of operation that stay ahead of an urgent write in the queue, or None if `request` is an
+        ordinary write, which goes to the end.
+        """
         operation = request.operation
         if isinstance(operation, SplitOperation):
-            self._queue.appendleft(request)
-        elif type(operation) is Evict:
-            self._insert_behind(request, (SplitOperation,))
-        elif self._latches.by_slot and self._latches.may_overtake(request):
-            self._insert_behind(request, (SplitOperation, Evict))
-        else:
-            self._queue.append(request)
+            return ()
+        if type(operation) is Evict:
+            return (SplitOperation,)
+        if self._latches.by_slot and self._latches.may_overtake(request):
+            return (SplitOperation, Evict)
+        return None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
         """Inserts `request` before the first queued write whose operation is not of an `urgent` type, or else at the
