@@ -9,10 +9,9 @@ from typing import Final
 
 from raftcache.client.local_cache.store import CopyStore, HeldDelegation
 from raftcache.client.model.ops import parse_entry
+from raftcache.net.http2.grpc_wire import CACHE_LIST_KEYS_MAX
 from raftcache.v1.cache_pb2 import CacheHello, CacheRequest, CacheResponse
 
-KEYS_PER_LIST: Final = 512
-"""The most keys in one list of a request, as the protocol demands."""
 FETCHES_MAX: Final = 4096
 """The most fetches of one shard that await their response."""
 EXTENSIONS_PER_GRANT: Final = 3.2
@@ -132,7 +131,7 @@ class CacheProtocol:
         """
         request = CacheRequest(delegation=delegation.id, shard=delegation.shard, extend_at=now)
         if delegation.reports_reads:
-            request.read.extend(self._store.take_read(delegation, KEYS_PER_LIST))
+            request.read.extend(self._store.take_read(delegation, CACHE_LIST_KEYS_MAX))
         backlog_max = len(delegation.keys) if delegation.reports_reads else 0
         self._store.take_read(delegation, len(delegation.read) - backlog_max)
         self._store.drop_unread()
@@ -152,6 +151,6 @@ class CacheProtocol:
 
 def _take_lists(keys: list[bytes]) -> list[list[bytes]]:
     """Empties `keys`, and returns them in lists that each fit into one request."""
-    lists = [keys[at : at + KEYS_PER_LIST] for at in range(0, len(keys), KEYS_PER_LIST)]
+    lists = [keys[at : at + CACHE_LIST_KEYS_MAX] for at in range(0, len(keys), CACHE_LIST_KEYS_MAX)]
     keys.clear()
     return lists

@@ -66,6 +66,10 @@ AUTHORIZATION_FIELD: Final = b"authorization"
 
 TRACEPARENT_FIELD: Final = b"traceparent"
 """The request metadata key for the W3C trace context of the caller's span."""
+CACHE_LIST_KEYS_MAX: Final = 512
+"""The most keys in one list of a request with which a client's cache fetches, reports or gives back copies of keys. A
+node handles that many in about a millisecond.
+"""
 
 REPLY_BYTES_FIELD: Final = b"raftcache-reply-bytes-max"
 """The request metadata key for the size of the largest response that the caller accepts, as a decimal number of

@@ -21,6 +21,7 @@ from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import ShardId
+from raftcache.net.http2.grpc_wire import CACHE_LIST_KEYS_MAX
 from raftcache.shard.client_cache.delegations import (
     CLIENT_UNSENT_BYTES_MAX,
     CacheNotice,
@@ -37,8 +38,6 @@ from raftcache.v1 import cache_pb2
 
 CACHE: Final = f"/{SERVICE}/Cache"
 TOKEN_BYTES: Final = 16
-KEYS_PER_LIST_MAX: Final = 512
-"""The most keys in one list of a request. Handling them takes about a millisecond."""
 
 
 class CacheService:
@@ -204,9 +203,9 @@ def _decode_update(request: cache_pb2.CacheRequest) -> DelegationUpdate:
         raise InvalidRequest("each request after the first needs a delegation", metadata={"field": "delegation"})
     dropped, read, fetch = list(request.dropped), list(request.read), list(request.fetch)
     for keys in (dropped, read, fetch):
-        if len(keys) > KEYS_PER_LIST_MAX or any(len(key) > PLAIN_KEY_BYTES_MAX for key in keys):
+        if len(keys) > CACHE_LIST_KEYS_MAX or any(len(key) > PLAIN_KEY_BYTES_MAX for key in keys):
             raise InvalidRequest(
-                f"a list has at most {KEYS_PER_LIST_MAX} keys, of at most {PLAIN_KEY_BYTES_MAX} bytes each: "
+                f"a list has at most {CACHE_LIST_KEYS_MAX} keys, of at most {PLAIN_KEY_BYTES_MAX} bytes each: "
                 "send several requests, and read longer keys with Get"
             )
     extend_at = request.extend_at if request.HasField("extend_at") else None
