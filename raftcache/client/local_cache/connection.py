@@ -19,9 +19,7 @@ from raftcache.client.model.ops import SERVICE
 from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2.blocking_connection import (
     BlockingConnection,
-    await_settings,
-    connected_socket,
-    countdown,
+    open_connection,
     poll_sockets,
 )
 from raftcache.client.transport.http2.reconnect import CONNECT_SECONDS
@@ -163,17 +161,10 @@ class CacheConnection:
             from raftcache.client.transport.http2.tls import client_context
 
             tls = client_context(files)
-        seconds_left = countdown(clock, clock.monotonic_ns() + int(CONNECT_SECONDS * NS_PER_SECOND))
-        connected = connected_socket(self._endpoint, tls, seconds_left, failed_before=self._failures)
-        connection = BlockingConnection(self._endpoint, connected, clock, lambda _: None, tls=tls is not None)
-        try:
-            await_settings(connection, seconds_left)
-            if not connection.http2.streams_available:
-                raise ConnectionError("the node closed the connection at once")
-        except OSError:
-            connection.close("the node did not accept the connection")
-            raise
-        return connection
+        deadline_ns = clock.monotonic_ns() + int(CONNECT_SECONDS * NS_PER_SECOND)
+        return open_connection(
+            self._endpoint, tls, clock, lambda _: None, deadline_ns=deadline_ns, failed_before=self._failures
+        )
 
     def _exchange(self, connection: BlockingConnection, stream: _PolledStream, woken: socket.socket) -> bool:
         """Sends and receives the messages of `stream` until it ends, and returns whether the node has sent any. It ends

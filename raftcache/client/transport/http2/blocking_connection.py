@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftcache.client.transport.http2.connection_state import ConnectionState
+from raftcache.client.transport.http2.reconnect import describe_dial_error
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, interleave_families
 
@@ -158,7 +159,38 @@ def poll_sockets(readable: Sequence[socket.socket], writable: Sequence[socket.so
 # --- Connecting -------------------------------------------------------------------------------------------------------
 
 
-def connected_socket(
+def open_connection(
+    endpoint: str,
+    tls: ssl.SSLContext | None,
+    clock: Clock,
+    on_silent: Callable[[BlockingConnection], None],
+    *,
+    deadline_ns: int,
+    failed_before: int,
+) -> BlockingConnection:
+    """Connects to the node at `endpoint`, and returns an HTTP/2 connection that is ready for calls. `on_silent` is called
+    if it later misses a PING. `failed_before` is the number of earlier attempts that have failed.
+
+    Raises: `TimeoutError` at the monotonic time `deadline_ns`; `ConnectionError`. Their messages are for an operator.
+    """
+    seconds_left, connection = _countdown(clock, deadline_ns), None
+    try:
+        connected = _connected_socket(endpoint, tls, seconds_left, failed_before=failed_before)
+        connection = BlockingConnection(endpoint, connected, clock, on_silent, tls=tls is not None)
+        _await_settings(connection, seconds_left)
+    except (OSError, ValueError, OverflowError) as error:
+        why = describe_dial_error(error, connected=connection is not None)
+        if connection is not None:
+            connection.close(why)
+        raise (TimeoutError if isinstance(error, TimeoutError) else ConnectionError)(why) from error
+    if not connection.http2.streams_available:
+        why = "the node closed the connection at once"
+        connection.close(why)
+        raise ConnectionError(why)
+    return connection
+
+
+def _connected_socket(
     endpoint: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float], *, failed_before: int
 ) -> socket.socket:
     """Connects to `endpoint` (`host:port`), does the TLS handshake if `tls` is given, and returns a non-blocking
@@ -195,7 +227,7 @@ def connected_socket(
     return connected
 
 
-def await_settings(connection: BlockingConnection, seconds_left: Callable[[], float]) -> None:
+def _await_settings(connection: BlockingConnection, seconds_left: Callable[[], float]) -> None:
     """Does the HTTP/2 handshake on a new connection: sends the client's preface, and blocks until the node's first
     SETTINGS frame arrives.
 
@@ -209,7 +241,7 @@ def await_settings(connection: BlockingConnection, seconds_left: Callable[[], fl
         raise ConnectionError(connection.ended)
 
 
-def countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
+def _countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
     """Returns a function that gives the seconds left until the monotonic time `until_ns`, and raises `TimeoutError`
     after it.
     """

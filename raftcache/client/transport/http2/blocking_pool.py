@@ -30,9 +30,7 @@ from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.blocking_connection import (
     BlockingConnection,
-    await_settings,
-    connected_socket,
-    countdown,
+    open_connection,
     poll_sockets,
 )
 from raftcache.client.transport.http2.exchange import Exchange
@@ -349,23 +347,26 @@ class BlockingPool:
         """Makes one attempt to connect, in a background thread. It adds the connection to the pool or records the
         failure.
         """
-        seconds_left = countdown(self._clock, began_ns + int(reconnect.CONNECT_SECONDS * NS_PER_SECOND))
+        deadline_ns = began_ns + int(reconnect.CONNECT_SECONDS * NS_PER_SECOND)
         files, connection, why, timed_out = self._context.tls, None, "", False
         try:
             if files is not None:
                 files.reload()
             tls = None if files is None else files.current
-            connected = connected_socket(self._endpoint, tls, seconds_left, failed_before=self._history.failures)
-            connection = BlockingConnection(self._endpoint, connected, self._clock, self._on_silent, tls=bool(files))
-            await_settings(connection, seconds_left)
-            if not connection.http2.streams_available:
-                why = "the node closed the connection at once"
-        except (OSError, ValueError, OverflowError) as error:
-            why = reconnect.describe_dial_error(error, connected=connection is not None)
+            connection = open_connection(
+                self._endpoint,
+                tls,
+                self._clock,
+                self._on_silent,
+                deadline_ns=deadline_ns,
+                failed_before=self._history.failures,
+            )
+        except OSError as error:
+            why = str(error)
             timed_out = isinstance(error, TimeoutError)
         with self.lock:
             current = self._dialling_ns == began_ns
-            if connection is not None and (why or not current):
+            if connection is not None and not current:
                 connection.close(why)
             if not current:
                 return
