@@ -28,7 +28,9 @@ QUEUED_KEY_BYTES: Final = 128
 MESSAGE_BYTES_MAX: Final = 512 << 10
 """The most memory of the keys of one message. It allows about 4,000 short keys, which take a few milliseconds to send."""
 OWN_VALUES_MAX: Final = 128
-"""The most SETs that are remembered for NOLOOP. A connection has as many commands in flight."""
+"""The most values of its own SETs that are remembered for a client with the option NOLOOP, which is not told of its
+own writes. A connection has at most as many commands in flight.
+"""
 
 
 @dataclass(slots=True)
@@ -74,11 +76,15 @@ class TrackingClient:
         self._after_client_command = False
         self._collecting: _Invalidation | None = None
         self._sealed: _Invalidation | None = None
-        """The message that is sent next. If it is redirected, it waits for the commands that began by `_sealed_ns`."""
+        """The invalidation message that is sent next, and takes no more keys. If it is redirected to another client,
+        it waits for the replies to this client's commands that began by the time `_sealed_ns`.
+        """
         self._sealed_ns = 0
         self._retry_scheduled = False
         self._own_values: dict[int, int] = {}
-        """For NOLOOP, the hash of each value that the client has set and no watch has reported, by the hash of its key."""
+        """The hash of each value that the client has set and whose change has not been reported yet, by the hash of
+        its key. With the option NOLOOP, the client is not told of these changes.
+        """
 
     def on_command(self, name: bytes) -> None:
         """Notes that the client starts the command `name`. As in Redis, the effect of CLIENT CACHING ends after the
@@ -105,7 +111,9 @@ class TrackingClient:
         self._own_values.pop(hash(key), None)
 
     def forget_own_values(self) -> None:
-        """Notes that none of the client's copies is known to be a value that it has set."""
+        """Forgets the values that the client has set, so that it is told of the next changes of those keys despite
+        the option NOLOOP.
+        """
         self._own_values.clear()
 
     def is_own_change(self, key: DatabaseKey, change: Change) -> bool:
@@ -123,7 +131,9 @@ class TrackingClient:
         return self.client.access.permissions.in_namespace(namespace).readable
 
     def has_null_queued(self) -> bool:
-        """Returns whether a null invalidation is queued, which makes the invalidation of single keys needless."""
+        """Returns whether a message is queued that tells the client to empty its cache, which makes the invalidation
+        of single keys needless.
+        """
         return self._collecting is not None and self._collecting.is_null
 
     def invalidate(self, key: DatabaseKey) -> None:
@@ -194,7 +204,9 @@ class TrackingClient:
         return access.usable, access.permissions.user_id, access.permissions.rights
 
     def _schedule_retry(self) -> None:
-        """Gives the connection another turn after a delay, because the rights of its receiver are not known yet."""
+        """Schedules another attempt to send the queued invalidations, because the rights of the client that receives
+        them are not known yet.
+        """
 
         def retry() -> None:
             self._retry_scheduled = False

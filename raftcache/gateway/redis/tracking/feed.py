@@ -26,12 +26,13 @@ from raftcache.statemachine.operations import CountKeys
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 START_NS_MAX: Final = 500 * NS_PER_MS
-"""How long commands wait for the first watcher of a namespace. It needs one read of each shard, so a longer wait means
-that a shard has no leader, which must not hold up the reads of the others.
+"""How long the reads of tracking clients wait until the node has begun to watch their database for changes. That
+needs one read of each shard, so a longer wait means that a shard has no leader, which must not hold up the reads of
+the others.
 """
 PROBE_INTERVAL_NS: Final = NS_PER_SECOND
-"""How often a feed asks a shard whether the database was flushed or, while it has no watcher, reports the gap again. It
-is the default election timeout, after which a silent watcher ends too.
+"""How often the node asks a shard whether a tracked database was flushed or, while it cannot watch the database,
+reports again that changes may be missed. It is the default election timeout, after which a silent watch ends too.
 """
 
 
@@ -54,7 +55,7 @@ class DatabaseFeed:
         list while it lasts and when it ends.
         """
         self.is_live = False
-        """Whether every change from now on will be reported, or else a gap."""
+        """Whether the database is being watched, so that no change from now on is missed without notice."""
         self.readers: dict[TrackingClient, None] = {}
         """The tracking clients that have read from the database. The feed's owner changes it."""
         self._env = services.env
@@ -71,11 +72,15 @@ class DatabaseFeed:
         self._probe_due_ns = 0
 
     def is_starting(self) -> bool:
-        """Returns whether the feed is not live but is about to be, so that a command should wait for it."""
+        """Returns whether the watch of the database is still starting, so that a tracking client's read should wait
+        for it.
+        """
         return not self.is_live and self._env.gateway.clock.monotonic_ns() < self._starting_until_ns
 
     def maintain(self) -> None:
-        """Opens a watcher if there is none or the database was flushed. It must be called periodically."""
+        """Starts to watch the database for changes, if no watch is open or the database was flushed. It must be
+        called periodically.
+        """
         number, now_ns = self._databases.number_of(self._namespace), self._env.gateway.clock.monotonic_ns()
         if number != self._number:
             self.close()
@@ -105,7 +110,9 @@ class DatabaseFeed:
             self._databases.refresh(self._namespace, None)
 
     def close(self) -> None:
-        """Ends the watcher, if there is one. That begins a gap, which lasts until `maintain` has opened the next."""
+        """Stops watching the database, if it is watched, and reports that changes may be missed until `maintain`
+        starts the next watch.
+        """
         if self._watcher is not None:
             self._watcher[0].end(self._watcher[1])
 

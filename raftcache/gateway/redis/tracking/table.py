@@ -12,11 +12,15 @@ from raftcache.clock import NS_PER_MS
 from raftcache.ids import NO_USER, UserId
 
 KEY_BYTES: Final = 704
-"""The memory of one user's entry without its key and its readers: a tuple, a set, a dict, an object and places in tables."""
+"""The bytes that are counted for each key that a user's clients track, besides the key itself and those clients: a
+tuple, a set, a dict, an object and places in tables.
+"""
 READER_BYTES: Final = 96
-"""The memory of one reader in an entry: its places in a set and in a dict."""
+"""The bytes that are counted for each client that tracks a key: its places in a set and in a dict."""
 USERS_PER_EVICTION: Final = 16
-"""How many users one eviction compares on average. With more users, several evictions share one search for the largest."""
+"""How many users are compared, on average, to evict one key from a full tracking table. The key is taken from the
+user who holds the most memory. With more users, several evictions share one search.
+"""
 EXPIRY_PERIOD_NS: Final = 100 * NS_PER_MS
 """The resolution of expiry times. It is one Raft tick, at which leaders remove expired keys too."""
 
@@ -26,7 +30,9 @@ DatabaseKey = tuple[str, bytes]
 
 @dataclass(slots=True)
 class _TrackedKey:
-    """The readers of one key with their users, and the period of `EXPIRY_PERIOD_NS` by which it has expired, or 0."""
+    """The clients that may have cached one key, with their users, and the time by which the key has expired, in
+    units of `EXPIRY_PERIOD_NS` (0 for none).
+    """
 
     readers: dict[int, UserId]
     expiry_period: int = 0
@@ -34,7 +40,9 @@ class _TrackedKey:
 
 @dataclass(slots=True)
 class _UserKeys:
-    """The keys that one user's readers have read, least recently read first, each with those readers, and their memory."""
+    """The keys that one user's tracking clients have read, least recently read first, each with those clients. It
+    also counts their memory.
+    """
 
     readers: OrderedDict[DatabaseKey, set[int]]
     held_bytes: int = 0
@@ -46,24 +54,24 @@ class TrackingTable:
     def __init__(self) -> None:
         self.held_bytes = 0
         self.item_count = 0
-        """The number of pairs of a key and a reader."""
+        """The number of pairs of a key and a client that may have cached it."""
         self._keys: dict[DatabaseKey, _TrackedKey] = {}
-        """The entries. Invariant: each has a reader."""
+        """The clients that may have cached each key, and the key's expiry. Invariant: each key has a client."""
         self._users: dict[UserId, _UserKeys] = {}
-        """The same keys and readers by user. Invariant: each user has a key."""
+        """The tracked keys of each user, with the clients that have read them. Invariant: each user has a key."""
         self._largest_user: UserId = NO_USER
         """The user who held the most memory at the last search, which is repeated after `_evictions_left` evictions."""
         self._evictions_left = 0
         self._expiring: dict[int, dict[DatabaseKey, None]] = {}
         """The keys with a TTL, by `_TrackedKey.expiry_period`. Invariant: no period is empty."""
         self._next_period = 0
-        """The first period whose keys `expired` has not yielded yet."""
+        """The earliest expiry time, in units of `EXPIRY_PERIOD_NS`, whose keys `expired` has not yielded yet."""
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def readers(self, key: DatabaseKey) -> list[int]:
-        """Returns a new list of the readers of `key`."""
+        """Returns a new list of the numbers of the clients that may have cached `key`."""
         entry = self._keys.get(key)
         return [] if entry is None else list(entry.readers)
 
@@ -86,7 +94,7 @@ class TrackingTable:
             self.item_count += 1
 
     def remove(self, key: DatabaseKey, reader: int) -> bool:
-        """Removes one reader of `key`, and returns whether it was in the table."""
+        """Forgets that the client with the number `reader` has read `key`, and returns whether that was recorded."""
         entry = self._keys.get(key)
         if entry is None or reader not in entry.readers:
             return False

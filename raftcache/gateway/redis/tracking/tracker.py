@@ -29,12 +29,16 @@ from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
-"""The interval at which feeds are reopened and expired keys are invalidated. It is one Raft tick."""
+"""The interval at which broken watches of tracked databases are reopened and expired keys are invalidated. It is one
+Raft tick.
+"""
 START_POLL_SECONDS: Final = 0.005
-"""The interval at which a waiting command checks whether its feeds have started, which takes about one round trip."""
+"""The interval at which a tracking client's waiting command checks whether the node has begun to watch its
+databases, which takes about one round trip.
+"""
 EARLY_INVALIDATIONS_MAX: Final = 1024
-"""The most invalidations of other clients that are made with the replies of writes in one event-loop iteration. They
-take about 2 ms. The feeds make the rest.
+"""The most invalidations that writes through this node queue directly for other clients in one event-loop iteration.
+They take about 2 ms. The rest follow when the database's watch reports the writes.
 """
 
 
@@ -56,7 +60,7 @@ class Tracker:
         self._feeds: dict[str, DatabaseFeed] = {}
         """The feeds of the databases that some client tracks, by the names of their namespaces."""
         self._checking = False
-        """Whether `_check` runs periodically."""
+        """Whether the timer is running that reopens watches and invalidates expired keys."""
         self._early_invalidations = 0
         """The invalidations that count against `EARLY_INVALIDATIONS_MAX` in this event-loop iteration."""
 
@@ -81,7 +85,9 @@ class Tracker:
         return tracking
 
     def confirm(self, tracking: TrackingClient, done: Callable[[object], None]) -> None:
-        """Calls `done` with the reply of CLIENT TRACKING ON. With BCAST it first waits for the feeds that are starting."""
+        """Calls `done` with the reply of CLIENT TRACKING ON. With the option BCAST it first waits for the watches of
+        databases that are still starting.
+        """
         if tracking.options.bcast and any(feed.is_starting() for feed in self._feeds.values()):
             self._env.loop.call_later(START_POLL_SECONDS, partial(self.confirm, tracking, done))
         else:
@@ -105,7 +111,9 @@ class Tracker:
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def must_wait(self, tracking: TrackingClient, command: RedisCommand[Any]) -> bool:
-        """Returns whether a client's `command` is a read that should wait, because its database's feed is starting."""
+        """Returns whether a tracking client's `command` is a read that should wait, because the node is only
+        starting to watch its database for changes.
+        """
         client = tracking.client
         namespace = client.transaction.selected or client.namespace
         if "readonly" not in command.flags or not tracking.tracks_reads() or not client.access.has_right_in(namespace):
@@ -188,7 +196,9 @@ class Tracker:
                     writer.invalidate(key)
 
     def _invalidate_early(self, key: DatabaseKey, writer: TrackingClient | None) -> None:
-        """Invalidates `key` for its readers other than `writer`, as far as `EARLY_INVALIDATIONS_MAX` allows."""
+        """Invalidates a `key` that was just written, for the clients other than `writer` that have read it, before
+        the database's watch reports the write. It stops at `EARLY_INVALIDATIONS_MAX`.
+        """
         left = EARLY_INVALIDATIONS_MAX - self._early_invalidations
         for reader in self.table.readers(key)[:left] if left else []:
             if not self._early_invalidations:
@@ -199,13 +209,15 @@ class Tracker:
                 self._notify(key, reader)
 
     def _reset_early_invalidations(self) -> None:
-        """Allows `EARLY_INVALIDATIONS_MAX` again, in a new event-loop iteration."""
+        """Resets the count of the invalidations that writes have queued directly, which is limited for each
+        event-loop iteration.
+        """
         self._early_invalidations = 0
 
     # --- Changes and gaps ---------------------------------------------------------------------------------------------
 
     def _on_changes(self, namespace: str, changes: list[Change]) -> Steps:
-        """Invalidates the keys of `changes`, which a feed has reported, and yields between steps."""
+        """Tells the tracking clients of `changes` in the database of `namespace`, and yields between steps."""
         for at in range(0, len(changes), AT_ONCE_MAX):
             part = changes[at : at + AT_ONCE_MAX]
             for change in part:
@@ -252,8 +264,8 @@ class Tracker:
             self._readers[reader].invalidate(key)
 
     def _on_gap(self, namespace: str, readers: list[TrackingClient]) -> Steps:
-        """Sends the null invalidation to `readers` and to the clients with BCAST that may read in `namespace`, whose
-        changes may have been missed. It yields after each.
+        """Tells clients to empty their caches, because changes in `namespace` may have been missed: `readers`, and
+        those with the option BCAST that may read there. It yields after each.
         """
         for tracking in [*readers, *self._broadcasts]:
             if tracking.reader and tracking.readable_in(namespace).ranges:
@@ -269,14 +281,16 @@ class Tracker:
     # --- Feeds and periodic work --------------------------------------------------------------------------------------
 
     def _feed_of(self, namespace: str) -> DatabaseFeed:
-        """Returns the feed of the database in `namespace`, which it starts if there is none."""
+        """Returns the object that watches the database in `namespace` for changes, and starts one if there is none."""
         if namespace not in self._feeds:
             self._feeds[namespace] = DatabaseFeed(self._services, namespace, self._on_changes, self._on_gap)
             self._feeds[namespace].maintain()
         return self._feeds[namespace]
 
     def maintain_feeds(self) -> None:
-        """Starts the feeds that are needed, ends the others, and invalidates the keys of flushed databases."""
+        """Starts to watch the databases that clients track, stops watching the others, and invalidates the keys of
+        flushed databases.
+        """
         for existing in self._services.databases.existing().values() if self._broadcasts else []:
             self._feed_of(existing.name)
         for namespace, feed in list(self._feeds.items()):
@@ -292,7 +306,9 @@ class Tracker:
             self._env.loop.call_later(CHECK_SECONDS, lambda: self._env.pacer.run(self._check(), self._schedule_check))
 
     def _check(self) -> Steps:
-        """Maintains the feeds, invalidates expired keys, and empties the table if nobody tracks. It yields between steps."""
+        """Does the periodic work of CLIENT TRACKING: it starts and stops the watches of databases, invalidates
+        expired keys, and forgets all reads if no client tracks. It yields between steps.
+        """
         self.maintain_feeds()
         for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
             yield from self._invalidate(key, None)
