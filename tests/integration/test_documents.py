@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.documents import BLOCK, Reader
+from tests.framework.processes.programs import program
 
 TOP = Path(__file__).parents[2]
 PAGES = (
@@ -20,6 +21,9 @@ PAGES = (
     pytest.param("docs/using/python.md", marks=pytest.mark.slow),
     pytest.param("docs/using/client-cache.md", marks=pytest.mark.long),
     pytest.param("docs/using/caching.md", marks=pytest.mark.long),
+    pytest.param("docs/using/coming-from-etcd.md", marks=pytest.mark.long),
+    pytest.param("docs/using/redis/migrating.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/production-checklist.md", marks=pytest.mark.long),
     pytest.param("docs/using/ranges.md", marks=pytest.mark.long),
     pytest.param("docs/using/namespaces.md", marks=pytest.mark.long),
     pytest.param("docs/using/recipes.md", marks=pytest.mark.long),
@@ -47,6 +51,8 @@ PAGES = (
     pytest.param("docs/operating/restore.md", marks=pytest.mark.long),
     pytest.param("docs/operating/backup.md", marks=pytest.mark.long),
 )
+PROGRAMS = {"docs/using/coming-from-etcd.md": ["jq"], "docs/using/redis/migrating.md": ["redis-server", "redis-cli"]}
+"""The other programs that a page needs. Its test is skipped without them."""
 
 
 @pytest.fixture
@@ -64,6 +70,8 @@ def test_a_page_works_as_it_is_written(page: str, reader: Reader) -> None:
     if page == "README.md":
         # A newcomer also types the commands that stand in its sentences.
         text = re.sub(r"(?<!`)`(raftcache [^`\n]+)`", r"\n```sh\n\1\n```\n", text)
+    for name in PROGRAMS.get(page, ()):
+        program(name)
     for language, blocks in groupby(BLOCK.findall(text), key=lambda block: block[0]):
         code = "\n".join(block for _, block in blocks)
         said = reader.type(language, code)

@@ -35,7 +35,7 @@ GENERATED = pages()
 CHECKED_NAMES = [
     TOP / "ARCHITECTURE.md",
     TOP / "README.md",
-    *sorted(path for path in (TOP / "docs").glob("*/**/*.md") if path.parent.name != "proof" and path not in GENERATED),
+    *sorted(path for path in (TOP / "docs").glob("**/*.md") if path.parent.name != "proof" and path not in GENERATED),
 ]
 """The documents in which every name is looked up. Those of `docs/proof` name tests, or tell of earlier code."""
 FOLDERS_OF_NAMES = ("raftcache/**", "tests/simulation/**", "tests/framework/fakes", "examples")
@@ -173,6 +173,15 @@ def _assigned_to_self(node: ast.ClassDef) -> set[str]:
     }
 
 
+@cache
+def defined_tests() -> set[str]:
+    """Returns the names of all test functions."""
+    sources = [*TOP.glob("tests/**/*.py"), *TOP.glob("jepsen-style/tests/**/*.py")]
+    return {
+        name for path in sources for name in re.findall(r"^ *(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
+    }
+
+
 def is_setting(name: str) -> bool:
     """`section.key` of the configuration."""
     section, _, key = name.partition(".")
@@ -181,7 +190,7 @@ def is_setting(name: str) -> bool:
 
 def unknown(span: str) -> bool:
     """Whether a code span has the form of a name of ours and is none."""
-    if span in ELSEWHERE or span in SETTINGS:
+    if span in ELSEWHERE or span in SETTINGS or span in defined_tests():
         return False
     classes, modules, every = code()
     if re.fullmatch(r"[\w.-]+(/[\w.-]+)*/|[\w.-]+(/[\w.-]+)*\.(py|md|toml|json|mjs|proto|yaml|service|sh)", span):
@@ -215,14 +224,10 @@ def _errors(root: type[RaftCacheError]) -> Iterator[type[RaftCacheError]]:
 
 def test_every_test_that_a_document_names_exists() -> None:
     """Whoever doubts a promise looks for its test."""
-    sources = [*TOP.glob("tests/**/*.py"), *TOP.glob("jepsen-style/tests/**/*.py")]
-    known = {
-        name for path in sources for name in re.findall(r"^ *(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
-    }
     documents = [*TOP.glob("docs/**/*.md"), TOP / "jepsen-style" / "README.md"]
     named = {name for path in documents for span in spans(path) for name in re.findall(r"(?:^|::)(test_\w+)$", span)}
     assert len(named) > 100
-    assert set() == named - known
+    assert set() == named - defined_tests()
 
 
 def test_layers_are_those_that_are_enforced() -> None:
