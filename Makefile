@@ -49,7 +49,7 @@ test: setup $(EXAMPLES_NODE) ## Run the quick tests, which cover every feature (
 # The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
 # leave a core idle too, so the slow tests of the interpreted build run beside them.
 check: setup ## Run everything that CI runs (half an hour).
-	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift proto-breaking
+	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift proto-breaking site
 	@$(MAKE) test
 	@$(MAKE) --jobs=2 --output-sync=target test-native test-interpreted
 	@$(MAKE) other-python
@@ -89,7 +89,7 @@ lint: setup ## Check style and formatting with ruff.
 	$(BIN)/ruff format --check .
 
 types: setup ## Check types with mypy.
-	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py proto/client_methods.py docs/generate.py tests/framework/client/typed_program.py
+	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py proto/client_methods.py docs/generate.py docs/website tests/framework/client/typed_program.py
 
 contracts: setup ## Check the layers, and that imports form no cycle.
 	$(BIN)/lint-imports --no-logo
@@ -115,6 +115,17 @@ proto-baseline: setup ## Record the protocol as the baseline of that check.
 docs: setup ## Generate the reference pages and figures in docs/.
 	$(BIN)/python docs/generate.py
 
+# make site SERVE=8000      also serves it on that port of this machine, until Ctrl-C
+site: .venv-site/.installed ## Build the documentation site in build/site, and check its links.
+	.venv-site/bin/python -m docs.website
+	$(if $(SERVE),.venv-site/bin/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
+
+# The generator has an environment of its own, so that building the site does not need `make setup`.
+.venv-site/.installed: requirements/site.txt
+	@scripts/create_venv.sh $(@D)
+	@$(call pip,$(@D)) install --no-compile --require-hashes -r $<
+	@touch $@
+
 ##@ More tests
 
 test-native: NATIVE := 1
@@ -127,7 +138,7 @@ test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a
 test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
 	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
-test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
+test-long: setup $(EXAMPLES_NODE) .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in server kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 

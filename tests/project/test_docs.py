@@ -18,6 +18,7 @@ import pytest
 
 import raftcache
 from docs.generate import pages
+from docs.website.sources import collect_sources
 from raftcache.catalog.settings import SETTINGS
 from raftcache.config.settings import Config
 from raftcache.errors import RaftCacheError
@@ -101,6 +102,12 @@ def test_index_of_the_documents_is_complete() -> None:
         (page.parent / link).resolve() for page in docs.rglob("README.md") for link in LINK.findall(page.read_text())
     }
     assert set() == {path for path in docs.rglob("*.md") if path != docs / "README.md"} - index
+
+
+def test_every_document_is_in_the_sidebar_once() -> None:
+    """A row in the table of an index is all that a new page needs."""
+    entries = re.findall(r" </(docs/\S+\.md)>$", "".join(collect_sources(TOP).pages.values()), re.MULTILINE)
+    assert sorted(str(path.relative_to(TOP)) for path in TOP.glob("docs/**/*.md")) == sorted(entries)
 
 
 def test_every_document_that_code_mentions_is_there() -> None:
