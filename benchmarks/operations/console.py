@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 from benchmarks.run import TOP, say, scratch_directory
 from raftcache.clock import NS_PER_SECOND
-from raftcache.server.http.console import CACHE_NS
-from raftcache.server.http.console_load import WINDOW_SECONDS
+from raftcache.server.http.console.load import WINDOW_SECONDS
+from raftcache.server.http.console.routes import CACHE_NS
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.operations import Get

@@ -38,7 +38,7 @@ from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
 from raftcache.node.status import ProcessFindings
 from raftcache.server.access_control import AccessControl
-from raftcache.server.http.console_load import WINDOW_SECONDS, LoadRecorder
+from raftcache.server.http.console.load import WINDOW_SECONDS, LoadRecorder
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.server.http.server import AdminHttpServer, HttpApplication
 from raftcache.server.http.supervisor_socket import inherited_socket

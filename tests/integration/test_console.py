@@ -19,14 +19,14 @@ import pytest
 import raftcache
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
-from raftcache.server.http.console_api import cluster_document
+from raftcache.server.http.console.cluster import cluster_document
 from tests.framework.processes.browser import Browser, chromium
 from tests.framework.processes.cluster import running, wait_until
 
 pytestmark = pytest.mark.long
 
 TOP = Path(__file__).parents[2]
-CONSOLE = TOP / "raftcache" / "server" / "http"
+CONSOLE = TOP / "raftcache" / "server" / "http" / "console" / "static"
 HOSTILE = '"><img src=x onerror=attack()>'
 FITS = "return document.documentElement.scrollWidth <= innerWidth"
 

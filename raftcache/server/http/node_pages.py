@@ -19,8 +19,8 @@ from raftcache.auth.authorizer import Authorizer
 from raftcache.config.settings import Config
 from raftcache.node.node import Node
 from raftcache.server.http.application import AdminApplication, connection_of, live
-from raftcache.server.http.console import WebConsole
-from raftcache.server.http.console_access import ConsoleAccess
+from raftcache.server.http.console.access import ConsoleAccess
+from raftcache.server.http.console.routes import WebConsole
 from raftcache.server.http.readiness import ReadinessCheck, readiness_report
 from raftcache.server.http.request_access import RequestAccess
 from raftcache.version import BUILD, VERSION

@@ -16,8 +16,8 @@ from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.clock import SystemClock
 from raftcache.config.settings import Config
 from raftcache.node.node import Node
-from raftcache.server.http import console_api, console_load
 from raftcache.server.http.application import AdminApplication
+from raftcache.server.http.console import cluster, load
 from raftcache.server.http.node_pages import node_application
 from raftcache.server.http.readiness import ReadinessCheck
 from raftcache.server.http.server import CONNECTIONS_MAX, AdminHttpServer
@@ -133,9 +133,9 @@ def fake_documents(monkeypatch: pytest.MonkeyPatch, *hot_keys: tuple[str | None,
     """
     document = {"about": "confidential"}
     for name in ("fetch_cluster", "fetch_jobs", "fetch_events"):
-        monkeypatch.setattr(console_api, name, AsyncMock(return_value=document))
-    load = document | {"hot_keys": [{"namespace": namespace, "key": key} for namespace, key in hot_keys]}
-    monkeypatch.setattr(console_load, "fetch_cluster_load", AsyncMock(return_value=load))
+        monkeypatch.setattr(cluster, name, AsyncMock(return_value=document))
+    with_keys = document | {"hot_keys": [{"namespace": namespace, "key": key} for namespace, key in hot_keys]}
+    monkeypatch.setattr(load, "fetch_cluster_load", AsyncMock(return_value=with_keys))
 
 
 def node_pages(

@@ -19,7 +19,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import ReplicaId
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.server.http.console_api import Document
+from raftcache.server.http.console.cluster import Document
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX

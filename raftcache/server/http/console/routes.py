@@ -18,10 +18,10 @@ from aiohttp.typedefs import Handler
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import RaftCacheError
 from raftcache.node.node import Node
-from raftcache.server.http import console_api, console_load
 from raftcache.server.http.application import connection_of
-from raftcache.server.http.console_access import ConsoleAccess
-from raftcache.server.http.console_api import Document
+from raftcache.server.http.console import cluster, load
+from raftcache.server.http.console.access import ConsoleAccess
+from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.request_access import RequestAccess
 
 CACHE_NS = 2 * NS_PER_SECOND
@@ -45,12 +45,12 @@ class WebConsole:
         self._rules = rules
         self._access = access
         # Read now: an upgrade replaces the files under a running node.
-        self._files = {path: (files(__package__) / name).read_bytes() for path, (name, _) in _FILES.items()}
+        self._files = {path: (files(__package__) / "static" / name).read_bytes() for path, (name, _) in _FILES.items()}
         self._documents = {
-            "/api/v1/cluster": CachedDocument(node.clock, partial(console_api.fetch_cluster, node)),
-            "/api/v1/jobs": CachedDocument(node.clock, partial(console_api.fetch_jobs, node)),
-            "/api/v1/events": CachedDocument(node.clock, partial(console_api.fetch_events, node)),
-            "/api/v1/load": CachedDocument(node.clock, partial(console_load.fetch_cluster_load, node)),
+            "/api/v1/cluster": CachedDocument(node.clock, partial(cluster.fetch_cluster, node)),
+            "/api/v1/jobs": CachedDocument(node.clock, partial(cluster.fetch_jobs, node)),
+            "/api/v1/events": CachedDocument(node.clock, partial(cluster.fetch_events, node)),
+            "/api/v1/load": CachedDocument(node.clock, partial(load.fetch_cluster_load, node)),
         }
 
     def add_to(self, app: web.Application) -> None:
@@ -85,7 +85,7 @@ class WebConsole:
         # Shielded, because other requests wait for the same document if this one is cancelled.
         status, document = await asyncio.shield(cached.get())
         await connection_of(request).server.wait_for_turn()
-        shown = console_load.with_key_names(document, partial(self._rules.shows_key_name, request))
+        shown = load.with_key_names(document, partial(self._rules.shows_key_name, request))
         return web.json_response(shown, status=status)
 
     async def _close(self, app: web.Application) -> None:

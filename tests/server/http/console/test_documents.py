@@ -14,16 +14,16 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.config import settings
 from raftcache.config.settings import Config
 from raftcache.node.node import Node
-from raftcache.server.http import console_api
-from raftcache.server.http.console import CACHE_NS, CachedDocument
-from raftcache.server.http.console_api import fetch_cluster, fetch_jobs
-from raftcache.server.http.console_load import (
+from raftcache.server.http.console import cluster
+from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
+from raftcache.server.http.console.load import (
     LoadRecorder,
     fetch_cluster_load,
     percentile_ms,
     printable,
     with_key_names,
 )
+from raftcache.server.http.console.routes import CACHE_NS, CachedDocument
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
@@ -78,7 +78,7 @@ async def test_a_caller_who_leaves_does_not_cancel_the_shared_document(monkeypat
         handlers.append(asyncio.current_task())
         return cached_get(cached)
 
-    monkeypatch.setattr(console_api, "fetch_cluster", build_late)
+    monkeypatch.setattr(cluster, "fetch_cluster", build_late)
     monkeypatch.setattr(CachedDocument, "get", get)
     async with serving(node_pages(), connections_max=2) as port:
         evicted, patient = [await port.open() for _ in range(2)]
