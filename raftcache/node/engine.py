@@ -242,6 +242,7 @@ class Engine:
         serve(rpcs.READ_CLOCKS, self.clock_sync.read_clocks)
         serve(rpcs.GOSSIP_READS, self.evictions.read_gossip.on_keys_read)
         serve_deferred(rpcs.EVICTION_ORDER, self.evictions.warmup.on_page_request)
+        serve(rpcs.NAMESPACE_LOOKUPS, lambda _: self._env.activity.lookups())
         serve(rpcs.NAMESPACE_USAGE, partial(node_usage, self.registry, self._clock))
         serve_deferred(rpcs.FETCH_HISTORY, self.watches.fetcher.on_history_request)
         serve(rpcs.PUSH_COMMITS, self.watches.fetcher.on_push_request)
@@ -616,6 +617,7 @@ class Engine:
         every(HOUSEKEEPING_TICKS, self._report_log_regressions)
         every(HOUSEKEEPING_TICKS, self.log.housekeep)
         every(HOUSEKEEPING_TICKS, self._forget_removed)
+        every(HOUSEKEEPING_TICKS, self._forget_dropped_namespaces)
         every(HOUSEKEEPING_TICKS, self.metadata_cache.retry_save)
         every(1, self.log_repair.tick)
         every(1, self.log_refill.tick)
@@ -661,6 +663,10 @@ class Engine:
     def _connect_to_peers(self) -> None:
         """Makes sure that this node has or dials a connection to every other node in the cluster metadata."""
         self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
+
+    def _forget_dropped_namespaces(self) -> None:
+        """Frees this node's counters of hits, misses and removed keys for the namespaces that no longer exist."""
+        self._env.activity.keep_only({each.number for each in self.metadata.namespaces.by_name.values()})
 
     def _forget_removed(self) -> None:
         """Frees what the components still keep about replicas that have left this node, and shards that were removed."""

@@ -76,7 +76,7 @@ class LeaderReader:
 
     def get(self, key: bytes, namespace: int, slot: Slot) -> KeyEntry | None:
         """Returns the entry of `key`, which lies in `slot`, or None if the key is absent or due to expire. The read
-        counts for eviction and in the namespace's statistics, but does not renew a sliding TTL.
+        counts for eviction, but does not renew a sliding TTL.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `WrongShard`; `NamespaceNotFound`.
         """
@@ -91,7 +91,6 @@ class LeaderReader:
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
         if self._has_moved() or machine.hid_early:
             self.is_snapshot = False
-        machine.namespaces.count_get(namespace, hit=result.entry is not None)
         return result.entry
 
     def peek(self, key: bytes, namespace: int) -> KeyEntry | None:

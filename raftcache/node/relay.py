@@ -43,6 +43,8 @@ class Relay:
         own.
         """
         self.node = node
+        self.activity = env.activity
+        """This node's counters for each namespace, to which protocol servers add hits and misses."""
         self._network = env.network
         self._rpc = env.rpc
         self._rpc.serve_deferred(RELAY, self._on_request)

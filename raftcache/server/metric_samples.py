@@ -5,8 +5,10 @@ from raftcache.ids import NO_REPLICA
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.node.status import ROLE_NAMES
+from raftcache.shard.activity import ActivityCounters
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS
+from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.storage.state.store import StateLost
 from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
 from raftcache.transport.network import PeerNetwork
@@ -24,7 +26,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
     return NodeSample(
         shards=[_sample_replica(replica) for replica in engine.replicas.values()]
         + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
-        namespaces=_sample_namespaces(list(engine.replicas.values())),
+        namespaces=_sample_namespaces(engine, node.env.activity),
         peers=_sample_peers(network),
         disk_free_bytes=disk_free_bytes,
         disk_full=bool(engine.space_guard.disk_low),
@@ -103,21 +105,24 @@ def _sample_replica(replica: Replica) -> ShardSample:
     )
 
 
-def _sample_namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
-    """Returns each namespace's keys, bytes, hits, misses, evictions and expirations by its name, summed over
-    `replicas`.
+def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, NamespaceSample]:
+    """Returns by name each namespace's quota, its size in the shards that this node leads, and the hits, misses,
+    evictions and expirations that this node has counted.
     """
-    samples: dict[str, NamespaceSample] = {}
-    for namespaces in [replica.machine.namespaces for replica in replicas if replica.machine is not None]:
-        for number, share in namespaces.shares.items():
-            total = samples.setdefault(share.namespace.name, NamespaceSample())
-            used, activity = namespaces.usage(number), namespaces.stats[number]
-            total.used_bytes += used.record_bytes
-            total.keys += used.keys
-            total.hits += activity.hits
-            total.misses += activity.misses
-            total.evictions += activity.evictions
-            total.expirations += activity.expirations
+    led = [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]
+    samples = {}
+    for name, namespace in engine.metadata.namespaces.by_name.items():
+        used, counted = [each.namespaces.usage(namespace.number) for each in led], activity.of(namespace.number)
+        samples[name] = NamespaceSample(
+            used_bytes=sum(each.record_bytes for each in used),
+            keys=sum(each.keys for each in used),
+            hits=counted.hits,
+            misses=counted.misses,
+            evictions=counted.evictions,
+            expirations=counted.expirations,
+            bytes_max=namespace.bytes_max if namespace.bytes_max < UNLIMITED else 0,
+            keys_max=namespace.keys_max if namespace.keys_max < UNLIMITED else 0,
+        )
     return samples
 
 

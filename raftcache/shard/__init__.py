@@ -20,6 +20,7 @@ Subpackages:
 Modules:
 - `request`: `Request` and `Reply`, the interface between a gateway and its node.
 - `env`: `Env`, the clock, network, scheduler and disk that a node runs on.
+- `activity`: the node's counters of hits, misses, evictions and expirations.
 - `timers`: the node's count of ticks, and the periodic work that runs by it.
 - `settings`: the engine's limits and intervals.
 - `observer`: the interface through which events and timings are reported.

@@ -15,6 +15,7 @@ from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message
+from raftcache.shard.activity import ActivityCounters
 from raftcache.shard.observer import Observer
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
@@ -162,6 +163,8 @@ class Env:
     observer: Observer
     timers: Timers = field(default_factory=Timers)
     """The count of ticks, and the periodic work. The engine advances it."""
+    activity: ActivityCounters = field(default_factory=ActivityCounters)
+    """The hits, misses, evictions and expirations that this node has counted in each namespace."""
     cores: int = 1
     """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER

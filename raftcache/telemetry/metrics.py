@@ -216,6 +216,8 @@ _SHARD_METRICS: tuple[tuple[Metric, Callable[[ShardSample], float]], ...] = (
 _NAMESPACE_METRICS: tuple[tuple[Metric, Callable[[NamespaceSample], float]], ...] = (
     (names.NAMESPACE_BYTES, lambda sample: sample.used_bytes),
     (names.NAMESPACE_KEYS, lambda sample: sample.keys),
+    (names.NAMESPACE_QUOTA_BYTES, lambda sample: sample.bytes_max),
+    (names.NAMESPACE_QUOTA_KEYS, lambda sample: sample.keys_max),
     (names.NAMESPACE_HITS, lambda sample: sample.hits),
     (names.NAMESPACE_MISSES, lambda sample: sample.misses),
     (names.NAMESPACE_EVICTIONS, lambda sample: sample.evictions),

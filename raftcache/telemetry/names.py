@@ -337,20 +337,30 @@ STATE_BYTES = _gauge("raftcache_state_bytes", "Bytes of this replica's live stat
 
 # Namespaces.
 NAMESPACE_BYTES = _gauge(
-    "raftcache_namespace_bytes", "Bytes that a namespace uses in this node's replicas.", "namespace"
+    "raftcache_namespace_bytes", "Bytes that a namespace uses in the shards that this node leads.", "namespace"
 )
-NAMESPACE_KEYS = _gauge("raftcache_namespace_keys", "Keys of a namespace in this node's replicas.", "namespace")
+NAMESPACE_KEYS = _gauge(
+    "raftcache_namespace_keys", "Keys of a namespace in the shards that this node leads.", "namespace"
+)
+NAMESPACE_QUOTA_BYTES = _gauge(
+    "raftcache_namespace_quota_bytes",
+    "A namespace's limit of bytes in the whole cluster; 0 if it has none.",
+    "namespace",
+)
+NAMESPACE_QUOTA_KEYS = _gauge(
+    "raftcache_namespace_quota_keys", "A namespace's limit of keys in the whole cluster; 0 if it has none.", "namespace"
+)
 NAMESPACE_HITS = _scraped_counter(
-    "raftcache_namespace_hits_total", "Gets on this node's replicas that found their key.", "namespace"
+    "raftcache_namespace_hits_total", "Reads that found their key. One node counts each.", "namespace"
 )
 NAMESPACE_MISSES = _scraped_counter(
-    "raftcache_namespace_misses_total", "Gets on this node's replicas that found no key.", "namespace"
+    "raftcache_namespace_misses_total", "Reads that found no key. One node counts each.", "namespace"
 )
 NAMESPACE_EVICTIONS = _scraped_counter(
-    "raftcache_namespace_evictions_total", "Keys evicted from this node's replicas.", "namespace"
+    "raftcache_namespace_evictions_total", "Keys that this node has evicted as a leader.", "namespace"
 )
 NAMESPACE_EXPIRATIONS = _scraped_counter(
-    "raftcache_namespace_expirations_total", "Expired keys removed from this node's replicas.", "namespace"
+    "raftcache_namespace_expirations_total", "Expired keys that this node has removed as a leader.", "namespace"
 )
 
 # The node.

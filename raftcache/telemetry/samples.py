@@ -56,7 +56,7 @@ class PeerSample:
 
 @dataclass(slots=True)
 class NamespaceSample:
-    """The metrics of one namespace at a scrape, summed over this node's replicas."""
+    """One node's part of the metrics of a namespace at a scrape, and the namespace's quota, where 0 means none."""
 
     used_bytes: int = 0
     keys: int = 0
@@ -64,6 +64,8 @@ class NamespaceSample:
     misses: int = 0
     evictions: int = 0
     expirations: int = 0
+    bytes_max: int = 0
+    keys_max: int = 0
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE, SUSPEND_CACHING
+from raftcache.shard.rpc.messages import NAMESPACE_LOOKUPS, NAMESPACE_USAGE, SUSPEND_CACHING
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
@@ -167,9 +167,15 @@ class NamespaceAdmin:
         listed = self._node.require_engine().metadata.namespaces
         namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
         reports = await self._collect_statistics(leaders=False)
+        lookups = await self._peers.call_all(self._node.require_engine().metadata.nodes, NAMESPACE_LOOKUPS, None)
         described = []
         for namespace in namespaces:
-            described.append(self._info(namespace, reports))
+            info = self._info(namespace, reports)
+            for of_node in lookups.values():
+                hits, misses = of_node.get(namespace.number, (0, 0))
+                info.hits += hits
+                info.misses += misses
+            described.append(info)
             await asyncio.sleep(0)
         return described
 
@@ -242,16 +248,11 @@ class NamespaceAdmin:
         return {self._node.require_engine().owner(pinned_slot(number))} if is_pinned(number) else self._shards()
 
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:
-        """Sums the replicas' usage reports into the statistics of one namespace. Hits and misses count on every
-        replica, the rest once per shard.
-        """
+        """Sums the replicas' usage reports into one namespace's size, evictions and expirations, once per shard."""
         shards = self._shards_of(namespace.number)
         reports = [report for report in reports if report.shard in shards and namespace.number in report.namespaces]
         newest = newest_by_shard(reports)
         info = NamespaceInfo(namespace, [], sorted(shards - set(newest)))
-        for report in reports:
-            info.hits += report.namespaces[namespace.number].hits
-            info.misses += report.namespaces[namespace.number].misses
         for shard in sorted(newest):
             held = newest[shard].namespaces[namespace.number]
             info.evictions += held.evictions

@@ -20,8 +20,6 @@ class ReplicaNamespaceUsage:
     share: QuotaShare
     used_bytes: int = 0
     keys: int = 0
-    hits: int = 0
-    misses: int = 0
     evictions: int = 0
     expirations: int = 0
     wanted_bytes: int = 0
@@ -31,7 +29,7 @@ class ReplicaNamespaceUsage:
 
 @dataclass(slots=True)
 class ReplicaUsageReport:
-    """One replica's report of the size, quota and hit counts of each of its namespaces. Quotas are divided among
+    """One replica's report of the size, quota and evictions of each of its namespaces. Quotas are divided among
     shards, and statistics are computed, from these reports.
     """
 
@@ -43,7 +41,7 @@ class ReplicaUsageReport:
 
 
 def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> NodeNamespaceUsage:
-    """Returns the size and the hit and eviction counts of each namespace at this node's replicas, for quota allocation
+    """Returns the size and the eviction counts of each namespace at this node's replicas, for quota allocation
     and statistics. It covers the replicas that own hash slots, or with `leaders_only` just the leaders among them.
     """
     now_ns, replicas = clock.monotonic_ns(), []
@@ -70,7 +68,7 @@ def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]
     """
     used, of = namespaces.usage(number), namespaces.stats[number]
     wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
-    return [used.record_bytes, used.keys, of.hits, of.misses, of.evictions, of.expirations, *wanted, int(of.exhausted)]
+    return [used.record_bytes, used.keys, of.evictions, of.expirations, *wanted, int(of.exhausted)]
 
 
 def read_reports(usage: NodeNamespaceUsage) -> list[ReplicaUsageReport]:

@@ -308,6 +308,7 @@ class CacheLeader:
                 return "expired"
         if fetch.slot in self.slots.recorded:
             delegation.keys[fetch.key] = 0
+            self._context.env.activity.count_lookup(delegation.namespace, hit=entry is not None)
             delegation.client.notify(delegation.id, CopyNotice(fetch.key, entry, valid_ms))
         elif self._context.space.delete_refusal(self.replica):
             return "limit"

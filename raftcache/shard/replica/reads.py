@@ -77,6 +77,7 @@ class PendingReads:
         """
         self._clock = env.clock
         self._observer = env.observer
+        self._activity = env.activity
         self._pending = pending
         self._raft = raft
         self._shard = shard
@@ -274,7 +275,7 @@ class PendingReads:
             self._pending.redirect(request, self._shard)
         elif not (machine.expiring and self._maybe_defer(request, result, machine, now_ms)):
             if type(operation) is Get and type(result) is GetResult:
-                machine.namespaces.count_get(operation.namespace, hit=result.entry is not None)
+                self._activity.count_lookup(operation.namespace, hit=result.entry is not None)
             if request.response_budget is not None:
                 request.response_budget.bytes_left -= size
             self._count_served(stale=stale)

@@ -121,6 +121,7 @@ class Replica:
         self._on_unquiesce: Callable[[], None] | None = None
         """What makes the replica active again while it is quiesced; otherwise None."""
 
+        self._activity = env.activity
         self.commands_applied = 0
         self.requests_received = 0
         """The number of reads and writes that were queued here. The balancer takes it for the replica's load."""
@@ -407,6 +408,8 @@ class Replica:
         budget.charge(work_bytes)
         self._entry_work_bytes += work_bytes
         self.commands_applied += sum([result.count if type(result) is PutManyResult else 1 for result in results])
+        if machine.table.evicted or machine.table.expired:
+            self._count_removals(machine, entry)
         complete = not machine.mid_entry
         if complete:
             self.unapplied.popleft()
@@ -423,6 +426,19 @@ class Replica:
                 span.end()
             if complete:
                 self.traces.finish(entry.index)
+
+    def _count_removals(self, machine: StateMachine, entry: LogEntry) -> None:
+        """Adds the keys that applying `entry` has evicted or expired to the node's counters, if this replica has
+        proposed the entry. All replicas apply it, and only one may count it.
+        """
+        table = machine.table
+        if entry.term == self.clock.synced_term:
+            for namespace, count in table.evicted.items():
+                self._activity.of(namespace).evictions += count
+            for namespace, count in table.expired.items():
+                self._activity.of(namespace).expirations += count
+        table.evicted.clear()
+        table.expired.clear()
 
     def pause_between_entries(self, pause: bool) -> None:
         """Sets whether `apply` stops for this event-loop iteration as soon as it has completed an entry. That lets a

@@ -191,6 +191,8 @@ class NodeNamespaceUsage(Struct):
 
 NAMESPACE_USAGE: Final = Rpc(14, bool, NodeNamespaceUsage, timeout_ms=1500)
 """Returns the namespace usage of the receiver's replicas. If the request is True, only leaders are included."""
+NAMESPACE_LOOKUPS: Final = Rpc(121, None, dict[int, tuple[int, int]], timeout_ms=1500)
+"""Returns the hits and the misses that the receiver has counted since it started, by namespace number."""
 
 # --- Watches ----------------------------------------------------------------------------------------------------------
 

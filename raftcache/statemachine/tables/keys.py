@@ -145,6 +145,10 @@ class KeyTable:
 
         The node adds and removes them.
         """
+        self.evicted: dict[int, int] = {}
+        """The number of keys that were evicted, by namespace, since the node last emptied this for its metrics."""
+        self.expired: dict[int, int] = {}
+        """The number of expired keys that were removed, by namespace, since the node last emptied this."""
         self.hits: dict[int, list[bytes]] = {}
         """The keys that local reads have hit, by namespace, for namespaces with an eviction order.
 
@@ -668,8 +672,12 @@ class KeyTable:
             self.fingerprints.remove(record_key)
             added = -1
             if (stats := self.namespaces.stats.get(namespace)) is not None:
-                stats.evictions += kind is ChangeKind.EVICTED
-                stats.expirations += kind is ChangeKind.EXPIRED
+                if kind is ChangeKind.EVICTED:
+                    stats.evictions += 1
+                    self.evicted[namespace] = self.evicted.get(namespace, 0) + 1
+                elif kind is ChangeKind.EXPIRED:
+                    stats.expirations += 1
+                    self.expired[namespace] = self.expired.get(namespace, 0) + 1
         else:
             slot_hash.add(new)
             used.record_bytes += record_footprint(len(key), new)

@@ -149,7 +149,7 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 
 @dataclass(slots=True)
 class NamespaceStats:
-    """The counters of one namespace in one shard: evictions, expirations, hits, misses, and unmet demand for quota.
+    """The counters of one namespace in one shard: evictions, expirations, and unmet demand for quota.
 
     `evictions`, `expirations`, `exhausted` and `creations` are replicated. The other fields are local, and start at 0
     when the state is loaded.
@@ -162,8 +162,6 @@ class NamespaceStats:
     """Whether the leader found nothing to evict although the namespace exceeded its share."""
     creations: int = 0
     """The total number of keys that were created. Only a pinned namespace counts them."""
-    hits: int = 0
-    misses: int = 0
     wanted_bytes: int = 0
     wanted_keys: int = 0
     wanted_ms: int = 0
@@ -224,15 +222,6 @@ class NamespaceTable:
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
         policies = {number: of.namespace.eviction for number, of in self.shares.items() if number in self.limited}
         self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
-
-    def count_get(self, number: int, *, hit: bool) -> None:
-        """Counts one get in the namespace's statistics, as a hit or a miss."""
-        stats = self.stats.get(number)
-        if stats is not None:
-            if hit:
-                stats.hits += 1
-            else:
-                stats.misses += 1
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 

@@ -601,8 +601,7 @@ class Dispatcher:
             slot_request.in_doubt = False
             self._fail(slot_request, refusal(result.refusal))
             return
-        self._env.stats.hits += result.hits
-        self._env.stats.misses += result.misses
+        self._env.stats.count_lookups(slot_request.namespace, hits=result.hits, misses=result.misses)
         if result.forbidden:
             self._gateway.authorizer.deny(slot_request.client.connection.login, "redis.eval", result.forbidden)
         if result.messages:

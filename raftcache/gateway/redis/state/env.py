@@ -66,7 +66,7 @@ class RedisEnv:
         self.settings = settings
         self.loop = loop
         self.started_ns = gateway.clock.monotonic_ns()
-        self.stats: RedisStats = RedisStats()
+        self.stats: RedisStats = RedisStats(relay.activity)
         self.slow_log: SlowLog = SlowLog(gateway, relay, settings.slowlog_threshold_us)
         self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, limiter.on_bug, settings.turn_ns)
         self.scheduled = False

@@ -3,7 +3,8 @@
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.statemachine.operations import Delete, GetResult, KeyOperation, Put, Result, WriteResult
+from raftcache.shard.activity import ActivityCounters
+from raftcache.statemachine.operations import Delete, Get, GetResult, KeyOperation, Put, Result, WriteResult
 
 ERROR_PREFIXES_MAX: Final = 128
 """The maximum number of distinct error codes that are counted, because scripts can invent codes. Further ones count
@@ -24,7 +25,9 @@ class CommandStats:
 class RedisStats:
     """The counters of one node's Redis ports that INFO reports."""
 
-    def __init__(self) -> None:
+    def __init__(self, activity: ActivityCounters) -> None:
+        """Creates counters at zero. Hits and misses are also added to `activity`, for each namespace."""
+        self._activity = activity
         self.hits = 0
         """The number of keys that reading commands found. `misses` counts those that they did not find."""
         self.misses = 0
@@ -79,6 +82,17 @@ class RedisStats:
             self.hits += 1
         else:
             self.misses += 1
+        # The replica that serves a `Get` counts it for its namespace.
+        if not isinstance(operation, Get):
+            self._activity.count_lookup(operation.namespace, hit=found)
+
+    def count_lookups(self, namespace: int, *, hits: int, misses: int) -> None:
+        """Counts the hits and misses of Redis commands that a leader has run in the namespace with this number."""
+        activity = self._activity.of(namespace)
+        activity.hits += hits
+        activity.misses += misses
+        self.hits += hits
+        self.misses += misses
 
     def calls_per_second(self, now_ns: int) -> int:
         """Returns the number of calls that finished in the last whole second."""

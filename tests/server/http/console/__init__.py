@@ -1,1 +1,0 @@
-"""Tests of the web console's JSON API."""

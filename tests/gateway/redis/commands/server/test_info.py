@@ -13,6 +13,7 @@ from redis import Redis
 
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
+from raftcache.shard.activity import ActivityCounters
 from tests.framework.gateway.redis_servers import RedisServers, Wire, script
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
@@ -56,14 +57,14 @@ def test_expiries_and_evictions_are_counted_and_outlast_a_flush() -> None:
 
 def test_the_rate_of_commands_is_that_of_the_last_whole_second() -> None:
     """It falls to zero when the node is idle."""
-    stats, second_ns = RedisStats(), 10**9
+    stats, second_ns = RedisStats(ActivityCounters()), 10**9
     stats.count_calls("redis.get", 7, begun_ns=0, now_ns=5 * second_ns)
     assert [0, 7, 0] == [stats.calls_per_second(second * second_ns) for second in (5, 6, 7)]
 
 
 def test_made_up_error_prefixes_take_bounded_memory() -> None:
     """A script chooses the prefix of its error."""
-    stats = RedisStats()
+    stats = RedisStats(ActivityCounters())
     stats.count_calls("redis.eval", 1000, begun_ns=0, now_ns=0)
     for number in range(1000):
         stats.count_error("redis.eval", b"-E%d text\r\n" % number)
