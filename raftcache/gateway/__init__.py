@@ -8,6 +8,7 @@ Modules that both share:
 - `gateway`: `Gateway`, with the node, the limits and the checks that every operation passes.
 - `listener`: the client ports, and the limits on the connections, calls and memory of all clients.
 - `caller`: the client that made a call, and the names in its certificate.
+- `traffic`: counts the operations of gRPC clients, and remembers their slow calls.
 - `lease_access`: checks a user's rights on the keys and the lock of a lease.
 - `routes`: which shard owns a slot, and which node leads it.
 - `fanout`: the building blocks of calls that read from all shards.

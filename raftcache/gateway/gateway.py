@@ -36,6 +36,7 @@ from raftcache.statemachine.operations import (
     SessionStamp,
 )
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
+from raftcache.telemetry.metrics import Metrics
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
@@ -131,6 +132,13 @@ class Gateway:
     """The time that one event-loop iteration may spend on reading batches and starting admin calls. The default is
     unlimited and needs no event loop.
     """
+    metrics: Metrics | None = None
+    """The node's metrics, for what happens inside batches and pipelines, which the gRPC server does not see."""
+
+    def count_batch_error(self, code: str, count: int = 1) -> None:
+        """Counts `count` operations that have failed inside a batch or pipeline with the gRPC status `code`."""
+        if self.metrics is not None:
+            self.metrics.batch_error(code, count)
 
     def effective_deadline(self, deadline_ns: int, now_ns: int) -> int:
         """Returns the deadline to use for a call, in monotonic nanoseconds: the caller's `deadline_ns` capped at

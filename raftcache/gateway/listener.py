@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
+from raftcache.gateway.traffic import SlowCalls
 from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import OnRefused, TlsServer, take_over_sockets
 
@@ -115,6 +116,8 @@ class ClientLimits:
     """The age at which a connection is closed gracefully, so that clients spread over the nodes again. 0 means
     never.
     """
+    slow_call_us: int = 100_000
+    """The duration from which a gRPC call is remembered as slow (`redis.slowlog_threshold_us`)."""
 
 
 class ClientLimiter:
@@ -145,6 +148,7 @@ class ClientLimiter:
         self.on_ended = on_ended
         self.on_refused = on_refused
         self.on_bug = on_bug
+        self.slow_calls = SlowCalls(clock, limits.slow_call_us * 1000)
         self.in_flight = 0
         """The number of calls and streams that have not ended. The protocol servers update it."""
         self.blocked = 0
@@ -162,6 +166,10 @@ class ClientLimiter:
         connection when it opens, and remove it when it signs in.
         """
         self._evicting = False
+
+    def count_connections(self) -> int:
+        """Returns the number of open connections on all client ports."""
+        return sum(len(port.connections) for port in self.listeners)
 
     def overloaded_error(self) -> Overloaded:
         """Returns the error for a call or stream that is refused because `ClientLimits.in_flight_max` are in flight."""
@@ -240,7 +248,7 @@ class ClientLimiter:
         """
         limits = self.limits
         for count, limit, setting in (
-            (sum(len(port.connections) for port in self.listeners), limits.connections_max, "limits.connections_max"),
+            (self.count_connections(), limits.connections_max, "limits.connections_max"),
             (descriptor, limits.descriptors_max, "open files for clients; LimitNOFILE"),
         ):
             if count >= limit + REFUSED_CONNECTIONS_MAX or (count >= limit and not self._close_oldest_anonymous()):

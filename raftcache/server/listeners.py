@@ -9,7 +9,7 @@ To add a protocol:
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -26,6 +26,7 @@ from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.routes import MetadataRoutes
+from raftcache.gateway.traffic import OperationCounter
 from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.namespaces import NamespaceUpdater
@@ -138,6 +139,7 @@ def build_listeners(
         authorizer=authorizer,
         tracing=tracer.active,
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
+        metrics=telemetry.metrics,
     )
     clients = ClientLimiter(
         client_limits(config, descriptors_max=descriptors_max),
@@ -147,6 +149,7 @@ def build_listeners(
         on_bug=telemetry.request_failed,
     )
     telemetry.metrics.count_blocked_clients = lambda: clients.blocked
+    telemetry.metrics.count_connections = clients.count_connections
     # The Redis server is built even without a Redis port: it runs the transactions that other nodes send to the leaders
     # here, and the commands of exports and imports.
     settings = RedisSettings(
@@ -166,7 +169,7 @@ def build_listeners(
         build_grpc_server,
         config.grpc.server,
         build_handlers(
-            gateway,
+            replace(gateway, node=OperationCounter(gateway.node, telemetry.metrics)),
             ClusterAdmin(node),
             health,
             lambda: node.require_engine().watches,

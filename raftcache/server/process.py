@@ -469,6 +469,7 @@ class NodeProcess:
         sample = sample_node(node, network, self._disk.free_bytes(self._config.node.data_dir))
         sample.memory_limit_bytes, sample.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
         sample.log_lines_lost = telemetry.log.lost
+        sample.connections = telemetry.metrics.count_connections()
         sample.blocked_clients = telemetry.metrics.count_blocked_clients()
         self._access.add_to_sample(sample)
         sample.certificate_expiries = {

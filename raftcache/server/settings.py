@@ -138,6 +138,7 @@ def client_limits(config: Config, *, descriptors_max: int) -> ClientLimits:
         in_flight_max=limits.in_flight_requests_max,
         connections_max=limits.connections_max,
         descriptors_max=descriptors_max,
+        slow_call_us=config.redis.slowlog_threshold_us,
         held_bytes_max=limits.in_flight_bytes_max,
         connection_age_max_ms=config.grpc.connection_age_max_ms,
     )

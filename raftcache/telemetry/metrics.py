@@ -69,6 +69,7 @@ class Metrics:
     """
 
     __slots__ = (
+        "_batch_errors",
         "_events",
         "_histograms",
         "_rpc_handled",
@@ -78,6 +79,8 @@ class Metrics:
         "cache_recall_seconds",
         "checkpoints",
         "count_blocked_clients",
+        "count_connections",
+        "grpc_operations",
         "lmdb_commit_seconds",
         "loop_lag",
         "raft_commit_seconds",
@@ -117,6 +120,10 @@ class Metrics:
         self.snapshots_received = _labeled_counters(names.SNAPSHOTS_RECEIVED, registry, "ok", "refused")
         self.count_blocked_clients: Callable[[], int] = lambda: 0
         """A function that returns the number of blocked Redis clients. It is set when the client ports are built."""
+        self.count_connections: Callable[[], int] = lambda: 0
+        """A function that returns the number of open client connections. It is set when the client ports are built."""
+        self.grpc_operations = 0
+        self._batch_errors: dict[str, int] = {}
         self._events = _labeled_counters(names.EVENTS_TOTAL, registry, *names.EVENTS)
         self._rpc_handled: dict[tuple[str, str], int] = {}
         self._rpc_seconds: dict[str, FastHistogram] = {}
@@ -136,6 +143,29 @@ class Metrics:
         if seconds is None:
             seconds = self._rpc_seconds[method] = FastHistogram(names.RPC_SECONDS.buckets)
         seconds.observe(took_ns / NS_PER_SECOND, count)
+
+    def batch_error(self, code: str, count: int) -> None:
+        """Counts `count` operations that have failed inside a gRPC batch or pipeline with the gRPC status `code`."""
+        self._batch_errors[code] = self._batch_errors.get(code, 0) + count
+
+    def operations(self) -> dict[str, int]:
+        """Returns how many gRPC operations and Redis commands this node's clients have sent so far, by protocol."""
+        commands = sum([count for labels, count in self._rpc_handled.items() if labels[0].startswith("redis.")])
+        return {"grpc": self.grpc_operations, "redis": commands}
+
+    def errors(self) -> dict[tuple[str, str], int]:
+        """Returns the number of failed calls and Redis commands so far, by method and gRPC status. An operation that has
+        failed inside a batch or pipeline counts for the method `Batch`.
+        """
+        errors = {labels: count for labels, count in self._rpc_handled.items() if labels[1] != "OK"}
+        for code, count in self._batch_errors.items():
+            errors["Batch", code] = errors.get(("Batch", code), 0) + count
+        return errors
+
+    def request_seconds(self) -> FastHistogram:
+        """Returns a histogram of the durations of all Redis commands, and of all gRPC calls on keys, so far."""
+        commands = [method for method in self._rpc_seconds if method.startswith("redis.")]
+        return self.rpc_seconds(*names.TIMED_METHODS, *commands)
 
     def rpc_seconds(self, *methods: str) -> FastHistogram:
         """Returns a histogram of the durations of all calls of these methods so far."""
@@ -162,6 +192,8 @@ class Metrics:
         for labels, count in self._rpc_handled.items():
             handled.add_metric(labels, count)
         yield handled
+        yield _counter_family(names.OPERATIONS, self.operations())
+        yield _counter_family(names.BATCH_ERRORS, self._batch_errors)
         seconds = _histogram_family(names.RPC_SECONDS)
         for method, histogram in self._rpc_seconds.items():
             histogram.add_to(seconds, [method])
@@ -178,6 +210,14 @@ def _histogram_family(metric: Metric) -> HistogramMetricFamily:
     """Returns an empty Prometheus histogram family with the name, help text and labels of `metric`."""
     assert metric.kind is MetricKind.HISTOGRAM, metric
     return HistogramMetricFamily(metric.name, metric.help, labels=metric.labels)
+
+
+def _counter_family(metric: Metric, counts: dict[str, int]) -> CounterMetricFamily:
+    """Returns the Prometheus family of a counter with one label, with a series for each label value in `counts`."""
+    family = CounterMetricFamily(metric.name, metric.help, labels=metric.labels)
+    for label, count in counts.items():
+        family.add_metric([label], count)
+    return family
 
 
 def _labeled_counters(metric: Metric, registry: CollectorRegistry, *values: str) -> dict[str, Counter]:
@@ -259,6 +299,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.REPLICAS_QUIESCED, lambda node: node.replicas_quiesced),
     (names.LOCKS, lambda node: node.locks),
     (names.LOCK_WAITS, lambda node: node.lock_waits),
+    (names.CLIENT_CONNECTIONS, lambda node: node.connections),
     (names.REDIS_BLOCKED_CLIENTS, lambda node: node.blocked_clients),
     (names.JOBS_OPEN, lambda node: node.jobs_open),
     (names.JOBS_STALLED, lambda node: node.jobs_stalled),

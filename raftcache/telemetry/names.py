@@ -469,13 +469,28 @@ PEER_RECEIVED_BYTES = _scraped_counter(
 # Clients.
 RPC_HANDLED = _counter(
     "raftcache_rpc_handled_total",
-    "Unary calls, by method and gRPC code; CANCELLED includes broken connections.",
+    "Unary calls, batches of pipelines and Redis commands, by method and gRPC code; CANCELLED includes broken connections.",
     "method",
     "code",
 )
 RPC_SECONDS = _duration_histogram("raftcache_rpc_duration_seconds", "Duration of a call on the node.", "method")
 RPC_INFLIGHT = _gauge("raftcache_rpc_inflight", "Operations accepted and not yet completed.")
 RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations accepted and not yet completed.")
+KEY_METHODS = ("Get", "Put", "Delete", "CompareAndSwap", "Increment", "Append", "Touch", "TimeToLive")
+"""The gRPC methods that work on one key."""
+TIMED_METHODS = (*KEY_METHODS, "Transaction", "Batch", "Pipeline", "Scan", "DeleteRange", "RandomKey")
+"""The gRPC methods that count for the cache's latency, as all Redis commands do. Locks and admin calls wait by design."""
+OPERATIONS = _counter(
+    "raftcache_operations_total",
+    "gRPC operations, also in batches, and Redis commands of this node's clients.",
+    "protocol",
+)
+BATCH_ERRORS = _counter(
+    "raftcache_batch_errors_total", "Operations that failed inside a gRPC batch or pipeline, by gRPC code.", "code"
+)
+CLIENT_CONNECTIONS = _gauge(
+    "raftcache_client_connections", "Open connections of gRPC and Redis clients; without those of grpc.server = grpcio."
+)
 REDIS_BLOCKED_CLIENTS = _gauge("raftcache_redis_blocked_clients", "Redis clients that wait in a command such as BLPOP.")
 RPC_FORWARDED = _scraped_counter(
     "raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard."

@@ -89,6 +89,7 @@ class NodeSample:
     replicas_quiesced: int = 0
     locks: int = 0
     lock_waits: int = 0
+    connections: int = 0
     blocked_clients: int = 0
     cluster_shards: int = 0
     shards_without_quorum: int = 0

@@ -16,12 +16,12 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.caller import Peer
-from raftcache.gateway.gateway import Gateway, in_flight_limit_error
+from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
 from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
-from raftcache.gateway.grpc.server.status import fill_detail
+from raftcache.gateway.grpc.server.status import fill_detail, status_code
 from raftcache.gateway.routes import LeaderHints
 from raftcache.ids import Slot
 from raftcache.shard.request import Reply, Request
@@ -37,6 +37,7 @@ class Batch:
     """The state of one batch of operations in progress: its response so far, and how many results are missing."""
 
     __slots__ = (
+        "begun_ns",
         "operation_count",
         "remaining",
         "request_bytes",
@@ -61,6 +62,8 @@ class Batch:
         """
         self.operation_count = operations
         """The number of operations in the batch."""
+        self.begun_ns = 0
+        """The monotonic time at which a pipeline has read the batch."""
         self.remaining = 0
         """The number of operations that have no result yet."""
         self.request_bytes = size
@@ -265,7 +268,7 @@ class BatchRunner:
             decoded = decode(gateway, self._peer, converter, message, queued.namespace)
             request = gateway.build_request(self._peer, converter.method, decoded, queued.deadline_ns)
         except RaftCacheError as error:
-            fill_detail(result.error, error)
+            self._fail(result, error)
             self._count_result(batch, complete)
             return
         started = _StartedOperation(batch, position, result, request, converter.method, gateway.authorizer.generation)
@@ -292,20 +295,22 @@ class BatchRunner:
             self._request_bytes -= started.request_bytes
             unfinished.request_bytes -= started.request_bytes
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
-            if size and batch.value_bytes + size > min(setting_max, batch.response_bytes_max):
+            if (failure := failure_of(reply)) is not None:
+                self._fail(result, failure, reply.shard)
+            elif size and batch.value_bytes + size > min(setting_max, batch.response_bytes_max):
                 by_setting = batch.value_bytes + size > setting_max
                 too_large = result_too_large(
                     reads=not operation.writes(),
                     bytes_max=setting_max if by_setting else batch.response_bytes_max,
                     setting="limits.batch_reply_bytes_max" if by_setting else "",
                 )
-                fill_detail(result.error, too_large, reply.shard)
+                self._fail(result, too_large, reply.shard)
             elif size and unfinished.bytes + size > unfinished_max and not operation.writes():
-                fill_detail(result.error, in_flight_limit_error("key", unfinished_max), reply.shard)
+                self._fail(result, in_flight_limit_error("key", unfinished_max), reply.shard)
             elif size and unfinished.bytes + size > 2 * unfinished_max:
                 # A write cannot simply be repeated to get its result, so it has twice the limit.
                 dropped = result_too_large(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
-                fill_detail(result.error, dropped, reply.shard)
+                self._fail(result, dropped, reply.shard)
             else:
                 batch.value_bytes += size
                 unfinished.bytes += size
@@ -316,6 +321,11 @@ class BatchRunner:
                     fill_result(result, operation, reply, hints)
             self._count_result(batch, complete)
         self._advance(complete)
+
+    def _fail(self, result: kv_pb2.OperationResult, error: RaftCacheError, shard: int = -1) -> None:
+        """Makes `error` the result of one operation, and counts it in the metrics. A negative `shard` means none."""
+        fill_detail(result.error, error, shard)
+        self._gateway.count_batch_error(status_code(error).name)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
         """Counts one more result of `batch`. If it was the last, it releases the batch's memory accounting and appends

@@ -23,6 +23,7 @@ from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink
 from raftcache.gateway.grpc.server.parsing import parse_batch
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
+from raftcache.net.http2.grpc_wire import STATUS_NAMES
 from raftcache.v1 import kv_pb2
 
 
@@ -157,6 +158,7 @@ class PipelineStream:
         request, operations = parse_batch(kv_pb2.PipelineRequest.FromString, data, operations_max)
         response = kv_pb2.PipelineResponse(request_id=request.request_id)
         batch = Batch(response, len(operations), len(data), self._reply_bytes_max)
+        batch.begun_ns = now_ns
         self._batches += 1
         self._running_batches += 1
         self._bytes += len(data)
@@ -177,12 +179,23 @@ class PipelineStream:
         own_ns = now_ns + timeout_ms * NS_PER_MS if timeout_ms else NO_DEADLINE
         return self._gateway.effective_deadline(min(own_ns, self._deadline_ns), now_ns)
 
+    def _record_metrics(self, batches: list[Batch]) -> None:
+        """Records the status and the duration of each finished batch in the metrics, as a call of `Pipeline`."""
+        metrics, now_ns = self._gateway.metrics, self._gateway.clock.monotonic_ns()
+        if metrics is not None:
+            for batch in batches:
+                response = batch.response
+                assert isinstance(response, kv_pb2.PipelineResponse), type(response)
+                code = STATUS_NAMES[response.error.code] if response.HasField("error") else "OK"
+                metrics.rpc("Pipeline", code, now_ns - batch.begun_ns)
+
     def _on_complete(self, batches: list[Batch]) -> None:
         """Sends the responses of finished batches to the client, and stops counting their operations and request bytes
         against the stream's limits.
         """
         if self._finished:
             return
+        self._record_metrics(batches)
         for batch in batches:
             self._operations -= batch.operation_count
             self._bytes -= batch.request_bytes

@@ -36,7 +36,7 @@ from raftcache.gateway.grpc.kv.fast_decode import PutColumns, fast_decode_put_ba
 from raftcache.gateway.grpc.kv.fast_encode import encode_put_results
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.handlers import GrpcCall
-from raftcache.gateway.grpc.server.status import fill_detail
+from raftcache.gateway.grpc.server.status import fill_detail, status_code
 from raftcache.ids import ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Reply, Request
@@ -201,6 +201,7 @@ class PutBatch:
             failure = _retry_error(failure)
         if failure is not None:
             found = [_error_result(failure, reply.shard)] * len(positions)
+            self._gateway.count_batch_error(status_code(failure).name, len(positions))
         else:
             assert isinstance(result, (PutManyResult, WriteResult)), f"puts have the result {result}"
             if isinstance(result, PutManyResult) and result.refused:
@@ -223,7 +224,9 @@ class PutBatch:
         """
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
-        refusal = _error_result(error_from_reason(failure.reason, failure.message), shard)
+        error = error_from_reason(failure.reason, failure.message)
+        refusal = _error_result(error, shard)
+        self._gateway.count_batch_error(status_code(error).name, len(positions))
         for position in positions:
             self._results[position] = refusal
         self._remaining -= len(positions)

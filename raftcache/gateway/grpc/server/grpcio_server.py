@@ -238,14 +238,16 @@ class GrpcioServer:
         )
 
         async def handle(_: AsyncIterator[bytes], context: _Context) -> bytes:
-            began_ns = monotonic_ns()
+            began_ns, call = monotonic_ns(), self._make_call(method, context)
             try:
-                reply = await self._read_and_run(self._make_call(method, context), context, handle_call)
+                reply = await self._read_and_run(call, context, handle_call)
             except asyncio.CancelledError:
                 on_ended(name, grpc.StatusCode.CANCELLED.name, monotonic_ns() - began_ns)
                 raise
             code = _CODES[reply.code].name if isinstance(reply, ErrorStatus) else "OK"
-            on_ended(name, code, monotonic_ns() - began_ns)
+            took_ns = monotonic_ns() - began_ns
+            on_ended(name, code, took_ns)
+            self._clients.slow_calls.maybe_add(name, took_ns, call.peer.login, call.message)
             if isinstance(reply, ErrorStatus):
                 await self._abort(context, reply)
             assert isinstance(reply, bytes), reply

@@ -325,6 +325,7 @@ class UnaryCall(Http2Call):
         clients = self.connection.server.clients
         took_ns = clients.clock.monotonic_ns() - self.started_ns
         clients.on_ended(self.route.name, grpc_wire.STATUS_NAMES[code], took_ns)
+        clients.slow_calls.maybe_add(self.route.name, took_ns, self.login, b"")
 
     def end(self) -> None:
         """Marks the call as finished, and releases its buffers and its place among the calls in flight."""

@@ -124,6 +124,8 @@ class GrpcConnection(asyncio.Protocol):
         self.held_bytes = 0
         """The bytes of buffered requests and unsent responses, as last reported to the `ClientLimiter`."""
         self.address = "?"
+        self.login: Login | None = None
+        """The credentials of the latest call on this connection, or None before the first."""
         self.anonymous_streams = 0
         """The number of open streams whose client was not signed in, which only the health service accepts."""
         self._authorizer = server.gate.authorizer
@@ -334,6 +336,7 @@ class GrpcConnection(asyncio.Protocol):
             target = CallTarget(head, route, self._login_of(authorization_of(head.fields)))
             headers.parsed = target
         login = target.login
+        self.login = login
         if target.head.http_status != b"200":
             self.http2.sender.send_headers(stream, ((b":status", target.head.http_status),), end=True)
         elif (self._authorizer.is_ready(login) and not (self._parked and login in self._parked)) or (

@@ -186,6 +186,7 @@ class Http2GrpcServer:
                     sender.respond_in_chunks(stream, grpc_wire.OK_RESPONSE, [grpc_wire.prefix_of(response), response])
                 code = "OK"
             on_ended(call.route.name, code, now_ns - call.started_ns)
+            clients.slow_calls.maybe_add(call.route.name, now_ns - call.started_ns, call.login, each.message)
         for connection in connections:
             connection.flush()
 

@@ -37,8 +37,10 @@ class SlowCommand:
     """One entry of the slow log."""
 
     id: int
-    unix_time_s: int
+    time_ms: int
+    """When the command ended, in milliseconds since 1970."""
     took_us: int
+    method: str
     arguments: list[bytes]
     """The command's name and arguments, shortened and without secrets."""
     user_id: int
@@ -76,8 +78,10 @@ class SlowLog:
         if method in _WITH_SECRETS:
             shown = method.count("|") + 1
             arguments = arguments[:shown] + [b"(redacted)"] * (len(arguments) - shown)
-        now_s = self._clock.wall_ms() // 1000
-        self.entries.appendleft(SlowCommand(self._next_id, now_s, took_ns // 1000, arguments, user_id, address, name))
+        now_ms = self._clock.wall_ms()
+        self.entries.appendleft(
+            SlowCommand(self._next_id, now_ms, took_ns // 1000, method, arguments, user_id, address, name)
+        )
         self._next_id += 1
         self._trim()
 

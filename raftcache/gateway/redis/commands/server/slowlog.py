@@ -55,7 +55,7 @@ def _describe(entries: list[SlowCommand], user_id: int) -> Steps:
         arguments = each.arguments
         if each.user_id != user_id and len(arguments) > 1:
             arguments = [arguments[0], b"(redacted)"]
-        rows.append([each.id, each.unix_time_s, each.took_us, arguments, each.address.encode(), each.client_name])
+        rows.append([each.id, each.time_ms // 1000, each.took_us, arguments, each.address.encode(), each.client_name])
         yield
     return rows
 
