@@ -1,61 +1,270 @@
-"""The source of dashboard.json: an overview, and below it a panel for every metric, in folded rows."""
+"""The source of dashboard.json: a row of figures, and below it a row of graphs for each question of an operator.
+
+In the queries here, `@name` stands for the metric `raftcache_name` of the chosen job, nodes and namespaces. It may be
+followed by further matchers in braces.
+"""
 
 import json
+import re
 from itertools import count
 from typing import Any
 
-from raftcache.telemetry import names
-from raftcache.telemetry.names import Metric, MetricKind
+from raftcache.telemetry.names import METRICS, TIMED_METHODS
 
 Panel = dict[str, Any]
 
 _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
-_CHOSEN = '{job="$job", instance=~"$instance"}'
+_LABELS = {metric.name: metric.labels for metric in METRICS}
 _GRID_WIDTH = 24
-_SERIES_MAX = 20
-"""The most series that one panel shows at a time, for metrics that have one for each shard or peer of each node."""
+_OPEN_ROWS = 3
+"""The number of rows that are open at first. Grafana sends no queries for the folded ones."""
 
-_OVERVIEW = (
-    names.RPC_HANDLED,
-    names.RPC_SECONDS,
-    names.NODE_LEADERS,
-    names.WAL_FSYNC_SECONDS,
-    names.LOOP_LAG,
-    names.NODE_DISK_FREE,
-)
-_ROWS = {
-    "Clients": ("rpc", "lease", "lock", "watch", "client_cache"),
-    "Data": ("namespace", "state", "eviction"),
-    "Raft": ("raft", "snapshots", "split"),
-    "Storage": ("wal", "memtable", "lmdb", "checkpoints", "backup"),
-    "Network": ("peer",),
-    "Nodes": ("",),
-}
-"""The dashboard's rows, each with the prefixes of its metrics' names. A metric goes into the first row that matches."""
+
+def _rate(metric: str, by: str = "") -> str:
+    """Returns the query for the increase per second of a counter, summed over all labels but those in `by`."""
+    return f"sum by ({by}) (rate({metric}[$__rate_interval]))"
+
+
+def _quantile(share: float, buckets: str, by: str = "") -> str:
+    """Returns the query for a quantile of a histogram, with one series for each value of the label `by`, if any."""
+    return f"histogram_quantile({share}, {_rate(buckets, f'le, {by}' if by else 'le')})"
+
+
+def _hit_ratio(by: str = "") -> str:
+    """Returns the query for the share of reads that have found their key. It has no value while nothing is read."""
+    hits = _rate("@namespace_hits_total", by)
+    return f"{hits} / ({hits} + {_rate('@namespace_misses_total', by)} > 0)"
+
+
+def _quota_used(what: str) -> str:
+    """Returns the query for the used share of the quota of "bytes" or "keys", for the namespaces that have one."""
+    return f"sum by (namespace) (@namespace_{what}) / max by (namespace) (@namespace_quota_{what} > 0)"
+
+
+_REQUESTS = '@rpc_duration_seconds_bucket{method=~"' + "|".join(TIMED_METHODS) + '|redis[.].+"}'
+_FAILED = '@rpc_handled_total{code!="OK"}'
+_BACKUP_AGE = "time() - max(@backup_last_success_timestamp_seconds > 0)"
+_NODE, _NAMESPACE = "{{instance}}", "{{namespace}}"
+
+
+def _figures() -> list[Panel]:
+    """Returns the single numbers at the top of the dashboard."""
+    errors = f"({_rate(_FAILED)} or vector(0)) + ({_rate('@batch_errors_total')} or vector(0))"
+    return [
+        _figure("Hit ratio", "percentunit", _hit_ratio(), absent="no reads"),
+        _figure("Latency, p99", "s", _quantile(0.99, _REQUESTS) + " >= 0", absent="no requests"),
+        _figure("Operations", "ops", _rate("@operations_total")),
+        _figure("Errors", "ops", errors),
+        _figure("Keys", "short", "sum(@namespace_keys)"),
+        _figure("Nodes up", "short", "count(@build_info)", absent="0"),
+        _figure("Shards without quorum", "short", "max(@cluster_shards_without_quorum)", red_from=1),
+        _figure("Age of the last backup", "s", _BACKUP_AGE, absent="no backup"),
+    ]
+
+
+def _cache_rows() -> dict[str, list[Panel]]:
+    """Returns the graphs of what clients get from the cache, by the question that they answer."""
+    return {
+        "Does the cache hit, and how fast is it?": [
+            _graph(
+                "Hit ratio",
+                "percentunit",
+                "If it falls while evictions rise, the namespace is too small.",
+                {_NAMESPACE: _hit_ratio("namespace")},
+            ),
+            _graph(
+                "Latency",
+                "s",
+                "The time that gRPC calls on keys and Redis commands spend in the cluster.",
+                {"p50": _quantile(0.5, _REQUESTS), "p99": _quantile(0.99, _REQUESTS)},
+            ),
+            _graph(
+                "Slowest requests, p99",
+                "s",
+                "Writes wait for the disks of a majority; reads do not.",
+                {"{{method}}": f"topk(8, {_quantile(0.99, _REQUESTS, 'method')})"},
+            ),
+        ],
+        "How much traffic is there, and does it fail?": [
+            _graph(
+                "Operations",
+                "ops",
+                "Each operation of a batch counts.",
+                {"{{protocol}}": _rate("@operations_total", "protocol")},
+            ),
+            _graph(
+                "Errors",
+                "ops",
+                "UNAVAILABLE and UNKNOWN point to the cluster, RESOURCE_EXHAUSTED to a quota or limit.",
+                {"{{code}}": _rate(_FAILED, "code"), "{{code}} in batches": _rate("@batch_errors_total", "code")},
+            ),
+            _graph(
+                "Clients",
+                "short",
+                "A number that only grows points to a client that leaks.",
+                {
+                    "connections": "sum(@client_connections)",
+                    "blocked": "sum(@redis_blocked_clients)",
+                    "watchers": "sum(@watchers_open)",
+                    "waiting for a lock": "sum(@lock_waits)",
+                },
+            ),
+        ],
+        "Is there enough room?": [
+            _graph(
+                "Quota used",
+                "percentunit",
+                "At 100 % a namespace evicts keys or refuses writes.",
+                {f"{_NAMESPACE}, {what}": _quota_used(what) for what in ("bytes", "keys")},
+            ),
+            _graph(
+                "Size",
+                "bytes",
+                "The size of one copy of each namespace.",
+                {_NAMESPACE: "sum by (namespace) (@namespace_bytes)"},
+            ),
+            _graph(
+                "Evictions and expirations",
+                "ops",
+                "Evicted keys made room for others. Expired keys reached their TTL.",
+                {
+                    f"{_NAMESPACE}, {what}": _rate(f"@namespace_{what}_total", "namespace")
+                    for what in ("evictions", "expirations")
+                },
+            ),
+            _graph(
+                "Free memory", "bytes", "A node refuses writes before it runs out.", {_NODE: "@node_memory_free_bytes"}
+            ),
+            _graph(
+                "Free disk space",
+                "bytes",
+                "A node refuses writes before it runs out.",
+                {_NODE: "@node_disk_free_bytes"},
+            ),
+            _graph(
+                "Requests held back",
+                "ops",
+                "Both stay at 0 while the cluster keeps up.",
+                {
+                    "refused at a limit": _rate("@rpc_overloaded_total"),
+                    "waited for eviction": _rate("@eviction_stalls_total"),
+                },
+            ),
+        ],
+    }
+
+
+def _cluster_rows() -> dict[str, list[Panel]]:
+    """Returns the graphs of the cluster's inner workings, by the question that they answer."""
+
+    def p99_by_node(histogram: str) -> dict[str, str]:
+        return {_NODE: _quantile(0.99, f"{histogram}_bucket", "instance")}
+
+    return {
+        "Why is it slow?": [
+            _graph(
+                "CPU",
+                "percentunit",
+                "A node can use about one core.",
+                {_NODE: _rate('process_cpu_seconds_total{job="$job", instance=~"$instance"}', "instance")},
+            ),
+            _graph(
+                "Event loop lag, p99",
+                "s",
+                "Every request of the node waits this long.",
+                p99_by_node("@eventloop_lag_seconds"),
+            ),
+            _graph("Disk sync, p99", "s", "Every write waits for a sync.", p99_by_node("@wal_fsync_duration_seconds")),
+            _graph(
+                "Network round trip",
+                "s",
+                "From each node to its slowest peer.",
+                {_NODE: "max by (instance) (@peer_round_trip_seconds)"},
+            ),
+            _graph(
+                "Operations by node",
+                "ops",
+                "Clients should spread evenly.",
+                {_NODE: _rate("@operations_total", "instance")},
+            ),
+            _graph(
+                "Wait for caching clients, p99",
+                "s",
+                "A write waits until clients have dropped their copies of its key.",
+                p99_by_node("@client_cache_recall_wait_seconds"),
+            ),
+        ],
+        "Is the data safe?": [
+            _graph(
+                "Backups",
+                "s",
+                "The age should not rise far above the interval.",
+                {"age of the last": _BACKUP_AGE, "interval": "max(@backup_interval_seconds > 0)"},
+            ),
+            _graph(
+                "Shards at risk",
+                "short",
+                "`raftcache status` names them, and says what to do.",
+                {
+                    "without quorum": "max(@cluster_shards_without_quorum)",
+                    "under-replicated": "max(@cluster_shards_under_replicated)",
+                },
+            ),
+            _graph(
+                "Damaged replicas",
+                "short",
+                "The other replicas repair a lost state or log.",
+                {
+                    what.replace("_", " "): f"sum(@node_replicas_{what})"
+                    for what in ("stopped", "state_lost", "log_incomplete")
+                },
+            ),
+        ],
+        "What is the cluster changing?": [
+            _graph("Leaders", "short", "Each step is an election or a leader transfer.", {_NODE: "@node_leaders"}),
+            _graph(
+                "Jobs",
+                "short",
+                "Splits, moves and other changes: see `raftcache jobs`.",
+                {"open": "max(@jobs_open)", "stalled": "max(@jobs_stalled)"},
+            ),
+            _graph("Shards", "short", "Each split adds one.", {"shards": "max(@cluster_shards)"}),
+        ],
+        "Can clients sign in?": [
+            _graph(
+                "Sign-ins and refusals",
+                "ops",
+                "The audit log names the users.",
+                {"{{event}}": _rate("@audit_records_total", "event")},
+            ),
+            _graph(
+                "Time until certificates expire",
+                "s",
+                "It is empty without TLS.",
+                {"{{port}}": "min by (port) (@certificate_expiry_timestamp_seconds) - time()"},
+            ),
+        ],
+    }
 
 
 def dashboard() -> str:
     """Returns the dashboard as JSON, to import into Grafana."""
-    figures = [
-        _panel("stat", "Nodes up", f"count({names.BUILD_INFO.name}{_CHOSEN})"),
-        _panel("stat", "Calls per second", f"sum({_rate(names.RPC_HANDLED.name)})"),
-        _panel("stat", "Replicas without a leader", f"sum({names.NODE_LEADERLESS.name}{_CHOSEN})"),
-        _panel("stat", "Open changes", f"max({names.JOBS_OPEN.name}{_CHOSEN})"),
-    ]
-    panels = _placed(figures, top=0, columns=4, height=4)
-    panels += _placed([_graph(metric) for metric in _OVERVIEW], top=_bottom(panels))
-    for title in _ROWS:
-        graphs = [_graph(metric) for metric in names.METRICS if metric not in _OVERVIEW and _row_of(metric) == title]
-        row = {"type": "row", "title": title, "collapsed": True, "panels": _placed(graphs, top=_bottom(panels) + 1)}
-        panels += _placed([row], top=_bottom(panels), columns=1, height=1)
+    panels = _placed(_figures(), top=0, columns=8, height=4)
+    for at, (question, unplaced) in enumerate((_cache_rows() | _cluster_rows()).items()):
+        graphs, is_open = _placed(unplaced, top=_bottom(panels) + 1), at < _OPEN_ROWS
+        # Grafana expects the panels of a folded row inside it, and those of an open row after it.
+        row = {"type": "row", "title": question, "collapsed": not is_open, "panels": [] if is_open else graphs}
+        panels += _placed([row], top=_bottom(panels), columns=1, height=1) + (graphs if is_open else [])
     ids = count(1)
     for panel in panels:
         for each in (panel, *panel.get("panels", ())):
             each["id"] = next(ids)
+    any_of = {"multi": True, "includeAll": True, "allValue": ".*", "current": {"text": "All", "value": "$__all"}}
     variables = [
         {"name": "datasource", "type": "datasource", "query": "prometheus"},
-        _variable("job", ""),
-        _variable("instance", '{job="$job"}') | {"multi": True, "includeAll": True, "allValue": ".*"},
+        _variable("job", "raftcache_build_info"),
+        _variable("instance", 'raftcache_build_info{job="$job"}') | any_of,
+        _variable("namespace", 'raftcache_namespace_keys{job="$job"}') | any_of,
     ]
     document = {
         "uid": "raftcache",
@@ -70,47 +279,51 @@ def dashboard() -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def _graph(metric: Metric) -> Panel:
-    """Returns the panel of a metric. It shows a gauge as it is, a counter as a rate, and a histogram as its p99."""
-    name, words = metric.name, metric.name.split("_")[1:]
-    title = " ".join(word for word in words if word not in ("total", "seconds", "timestamp"))
-    unit = "s" if "seconds" in words else "bytes" if "bytes" in words else "short"
-    labels = metric.labels if "method" in metric.labels else ("instance", *metric.labels)
-    by = ", ".join(labels)
-    if metric.kind is MetricKind.HISTOGRAM:
-        title, query = f"{title}, p99", f"histogram_quantile(0.99, sum by (le, {by}) ({_rate(f'{name}_bucket')}))"
-    elif metric.kind is not MetricKind.SCRAPED_GAUGE:
-        title, query = f"{title} per second", f"sum by ({by}) ({_rate(name)})"
-    elif "timestamp" in words:
-        title, query = f"time until {title}", f"{name}{_CHOSEN} - time()"
-    else:
-        query = name + _CHOSEN
-    if metric.labels:
-        query = f"topk({_SERIES_MAX}, {query})"
-    legend = " ".join("{{" + label + "}}" for label in labels)
-    return _panel("timeseries", title, query, legend=legend, unit=unit) | {"description": metric.help}
+def _figure(title: str, unit: str, query: str, *, absent: str = "unknown", red_from: int | None = None) -> Panel:
+    """Returns a panel with the current value of `query`, or with the text `absent` if it has none."""
+    steps: list[dict[str, Any]] = [{"color": "text", "value": None}]
+    if red_from is not None:
+        steps.append({"color": "red", "value": red_from})
+    defaults = {"unit": unit, "noValue": absent, "thresholds": {"mode": "absolute", "steps": steps}}
+    return _panel("stat", title, {"": query}, defaults | {"color": {"mode": "thresholds"}})
 
 
-def _panel(kind: str, title: str, query: str, *, legend: str = "", unit: str = "short") -> Panel:
+def _graph(title: str, unit: str, description: str, queries: dict[str, str]) -> Panel:
+    """Returns a panel that shows `queries`, which are given by their legends, over time."""
+    defaults = {"unit": unit, "min": 0, "color": {"mode": "palette-classic"}}
+    return _panel("timeseries", title, queries, defaults) | {"description": description}
+
+
+def _panel(kind: str, title: str, queries: dict[str, str], defaults: dict[str, Any]) -> Panel:
+    """Returns a panel of Grafana's type `kind`, with `queries` by their legends and `defaults` for their display."""
     return {
         "type": kind,
         "title": title,
         "datasource": _SOURCE,
-        "targets": [{"refId": "A", "expr": query, "legendFormat": legend, "instant": kind == "stat"}],
-        "fieldConfig": {"defaults": {"unit": unit, "color": {"mode": "palette-classic"}}, "overrides": []},
+        "targets": [
+            {
+                "refId": chr(ord("A") + at),
+                "expr": re.sub(r"@(\w+)(?:\{(.*?)\})?", _selector, query).replace(" by () ", ""),
+                "legendFormat": legend,
+                "instant": kind == "stat",
+            }
+            for at, (legend, query) in enumerate(queries.items())
+        ],
+        "fieldConfig": {"defaults": defaults, "overrides": []},
     }
 
 
-def _rate(name: str) -> str:
-    return f"rate({name}{_CHOSEN}[$__rate_interval])"
-
-
-def _row_of(metric: Metric) -> str:
-    return next(title for title, starts in _ROWS.items() if metric.name.removeprefix("raftcache_").startswith(starts))
+def _selector(short: re.Match[str]) -> str:
+    """Returns the PromQL selector for a match of `@name{matchers}`. Raises: `KeyError` if there is no such metric."""
+    name = f"raftcache_{short[1]}"
+    # A namespace's numbers are right only as sums over all nodes.
+    label = "namespace" if "namespace" in _LABELS[name.removesuffix("_bucket")] else "instance"
+    return name + "{" + ", ".join(filter(None, ['job="$job"', f'{label}=~"${label}"', short[2]])) + "}"
 
 
 def _variable(label: str, selector: str) -> dict[str, Any]:
-    query = f"label_values({names.BUILD_INFO.name}{selector}, {label})"
+    """Returns a dashboard variable that offers the values of `label` in the series of `selector`."""
+    query = f"label_values({selector}, {label})"
     return {"name": label, "type": "query", "datasource": _SOURCE, "query": query, "refresh": 2}
 
 

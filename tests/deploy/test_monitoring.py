@@ -1,15 +1,24 @@
-"""The alerts fire when they should and only then, by Prometheus' own tool; the dashboard shows every metric."""
+"""The alerts fire when they should and only then, by Prometheus' own tool; the dashboard's numbers are right."""
 
+import http.client
 import json
 import re
 import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
+import redis
 import yaml
 
+import raftcache
 from deploy.monitoring.alerts import ALERTS
 from raftcache.telemetry.names import METRICS, MetricKind
+from tests.framework.processes.cluster import Cluster, wait_until
+from tests.framework.processes.ports import free_port
 from tests.framework.processes.programs import program
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
@@ -111,9 +120,12 @@ def complaints(directory: Path, cases: list[dict[str, object]]) -> str:
     return f"failed: {done.stdout}{done.stderr}" if done.returncode else ""
 
 
-def queries() -> list[str]:
-    top = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
-    return [panel["targets"][0]["expr"] for each in top for panel in each.get("panels", [each])]
+def queries() -> dict[tuple[str, str], str]:
+    """Returns the dashboard's queries by their panel's title and their legend, with its variables filled in."""
+    text = (MONITORING / "dashboard.json").read_text().replace("$job", "raftcache").replace("$__rate_interval", "5m")
+    top = json.loads(re.sub(r"\$(instance|namespace)", ".*", text))["panels"]
+    panels = [panel for each in top for panel in each.get("panels", [each])]
+    return {(panel["title"], each["legendFormat"]): each["expr"] for panel in panels for each in panel["targets"]}
 
 
 def test_every_alert_has_a_trouble_that_fires_it() -> None:
@@ -121,10 +133,10 @@ def test_every_alert_has_a_trouble_that_fires_it() -> None:
     assert {alert.name for alert in ALERTS} == {name for name, _ in TROUBLES}
 
 
-def test_the_dashboard_shows_every_metric_and_no_other() -> None:
-    """The dashboard uses every metric and no other, and shows histograms by their buckets."""
-    expected = {each.name + "_bucket" * bool(each.buckets) for each in METRICS}
-    assert expected == set(re.findall(r"raftcache_\w+", " ".join(queries())))
+def test_the_dashboard_uses_only_metrics_that_exist() -> None:
+    """It names a histogram by its buckets, and any other metric as it is."""
+    existing = {each.name + "_bucket" * bool(each.buckets) for each in METRICS}
+    assert set() < set(re.findall(r"raftcache_\w+", " ".join(queries().values()))) <= existing
 
 
 @pytest.mark.long
@@ -143,13 +155,78 @@ def test_a_false_alarm_is_noticed(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_every_panel_finds_data(tmp_path: Path) -> None:
     """Each query of the dashboard is valid PromQL, and returns a number from series as the table describes them."""
-    series: Series = {}
+    series: Series = {"process_cpu_seconds_total": "0+1x60"}
     for metric in METRICS:
         histogram = metric.kind is MetricKind.HISTOGRAM
         plain = durations(metric.name, slow_percent=2) if histogram else {metric.name: "9000+1x60"}
-        series |= {name + "".join(f" {label}=x" for label in metric.labels): values for name, values in plain.items()}
+        series |= {name + "".join(f" {label}=Get" for label in metric.labels): values for name, values in plain.items()}
+    series["raftcache_backup_last_success_timestamp_seconds"] = "600x60"
     empty = " or ".join(
-        f'label_replace(absent(({each}) > 0), "panel", "{at}", "", "")' for at, each in enumerate(queries())
+        f'label_replace(absent(({each}) > 0), "panel", "{at}", "", "")' for at, each in enumerate(queries().values())
     )
-    empty = empty.replace("$job", "raftcache").replace("$instance", ".*").replace("$__rate_interval", "5m")
     assert "" == complaints(tmp_path, [case(series, empty)])
+
+
+@contextmanager
+def prometheus(directory: Path, targets: list[str]) -> Iterator[Callable[[str], list[float]]]:
+    """Runs a Prometheus that scrapes `targets`, and yields a function that returns the values of a query."""
+    job = {"job_name": "raftcache", "scrape_interval": "2s", "static_configs": [{"targets": targets}]}
+    (directory / "prometheus.yaml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
+    address, log = f"127.0.0.1:{free_port()}", directory / "prometheus.log"
+    options = ["--config.file=prometheus.yaml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
+
+    def values(query: str) -> list[float]:
+        with closing(http.client.HTTPConnection(address)) as connection:
+            connection.request("GET", f"/api/v1/query?query={quote(query)}")
+            return [float(each["value"][1]) for each in json.load(connection.getresponse())["data"]["result"]]
+
+    with (
+        log.open("w") as output,
+        subprocess.Popen([program("prometheus"), *options], cwd=directory, stderr=output) as server,
+    ):
+        try:
+            wait_until(lambda: "Server is ready" in log.read_text(), "Prometheus to listen")
+            yield values
+        finally:
+            server.kill()
+
+
+@pytest.mark.long
+def test_the_dashboard_shows_what_a_real_cluster_does(tmp_path: Path) -> None:
+    """A real Prometheus finds data for every panel, and the numbers of a known load over both protocols."""
+    cluster, port, panels = Cluster(tmp_path, shards=1), free_port(), queries()
+    cluster.nodes[1].settings["listen.redis"] = f"127.0.0.1:{port}"
+    with closing(cluster), prometheus(tmp_path, [node.admin_address for node in cluster.nodes]) as values:
+        cluster.start()
+        for words in ("namespace create redis-0 --max-keys 4 --max-bytes 1M", f"backup save {tmp_path / 'backups'}"):
+            subprocess.run(
+                [sys.executable, "-m", "raftcache.cli", *words.split(), "--endpoints", cluster.endpoints], check=True
+            )
+        wait_until(
+            lambda: [0] * 3 == values('raftcache_namespace_hits_total{namespace="redis-0"}'), "the first scrapes"
+        )
+        with (
+            raftcache.Client(cluster.endpoints, namespace="redis-0", timeout=60) as client,
+            redis.Redis("127.0.0.1", port) as other,
+        ):
+            client.put("plain", b"v")
+            other.hset("hash", "f", "v")
+            assert all([client.get("plain"), other.get("plain"), other.hget("hash", "f"), not client.get("absent")])
+            with pytest.raises(redis.ResponseError):
+                other.incr("plain")
+            with client.pipeline() as pipeline, pytest.raises(raftcache.RaftCacheError):
+                pipeline.incr("plain").result()
+            # A rate needs a series that grows between two scrapes.
+            wait_until(lambda: bool(other.ping() and values(panels["Latency, p99", ""])), "a latency")
+        # The cluster has neither TLS nor a backup schedule.
+        del panels["Time until certificates expire", "{{port}}"], panels["Backups", "interval"]
+        for panel, query in panels.items():
+            wait_until(lambda query=query: bool(values(query)), f"data for {panel}")
+        for query, expected in (
+            (panels["Hit ratio", ""], pytest.approx(0.75, abs=0.03)),
+            (panels["Keys", ""], 2),
+            (panels["Quota used", "{{namespace}}, keys"], 0.5),
+            ("sum(raftcache_batch_errors_total)", 1),
+            ('sum(raftcache_rpc_handled_total{method="Pipeline"})', 1),
+        ):
+            wait_until(lambda query=query, expected=expected: [expected] == values(query), f"{query} to be {expected}")
