@@ -47,7 +47,9 @@ def measure(
         costs[name] = RequestCost(cost.cpu_ns / NS_PER_SECOND, cost.memory_bytes)
         say(f"  {name:72} {cost.cpu_ns / 1e6:5.0f} ms {cost.memory_bytes >> 20:4} MiB  {responses}")
 
-    with metered_cluster(root, counts_calls=False, settings={"grpc.server": grpc_server}) as cluster:
+    with metered_cluster(
+        root, counts_calls=False, settings={"grpc.server": grpc_server, "console.key_browser": "local"}
+    ) as cluster:
         caller = Caller(cluster.nodes[0], sizes)
         with caller.channel:
             caller.fill()

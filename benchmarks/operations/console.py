@@ -39,7 +39,7 @@ def main(shards: int) -> None:
     for per_second, at_once in ((3_000, 1), (50_000, 64)):
         say(f"sampling at {per_second:,} requests a second: {sampling_ns(per_second, at_once):.0f} ns each")
     with scratch_directory(TOP / "build") as scratch, running(scratch / "nodes", shards=shards) as cluster:
-        for name in ("cluster", "load", "jobs", "events"):
+        for name in ("cluster", "load", "namespaces", "clients", "jobs", "events"):
             took = []
             for _ in range(ROUNDS):
                 time.sleep(CACHE_NS / NS_PER_SECOND)

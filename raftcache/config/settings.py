@@ -792,7 +792,8 @@ class RedisSection:
         0,
         600_000_000,
         description="Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The "
-        "time includes waiting for other nodes and for disks, so the default is ten times that of Redis.",
+        "time includes waiting for other nodes and for disks, so the default is ten times that of Redis. "
+        "The console also lists the gRPC calls that take this long.",
     )
     strict_order: bool = _flag(
         False,
@@ -849,9 +850,18 @@ class ConsoleSection:
         "never",
         "local",
         "always",
-        description="Who may see the names of the cluster's hot keys in this console. `local` means callers on this "
+        description="Who may see the names of hot keys and slow requests' keys in this console. `local` means callers on this "
         "machine, including SSH tunnels. With access control, a user never sees a key that it may not read, "
         "and `auto` is `always`. Without it, `auto` is `never` if the client port has TLS, and otherwise `local`.",
+    )
+    key_browser: str = _choice(
+        "users",
+        "users",
+        "local",
+        "off",
+        description="Who may search keys and see values in this console. `users` means signed-in users, each with its "
+        "own rights. `local` adds callers on this machine while access control is off. Both must also be allowed by "
+        "console.key_names.",
     )
 
 

@@ -31,6 +31,7 @@ from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
+from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_clients
 from raftcache.server.settings import client_limits, gateway_settings, kv_limits
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.telemetry import NodeTelemetry
@@ -152,19 +153,9 @@ def build_listeners(
     telemetry.metrics.count_connections = clients.count_connections
     # The Redis server is built even without a Redis port: it runs the transactions that other nodes send to the leaders
     # here, and the commands of exports and imports.
-    settings = RedisSettings(
-        config.redis.deadline_ms,
-        config.redis.strict_multi,
-        config.redis.database_bytes_max,
-        database_kind=config.redis.database_kind,
-        strict_order=config.redis.strict_order,
-        script_cpu_ms=config.redis.script_cpu_ms,
-        script_memory_bytes=config.redis.script_memory_bytes,
-        slowlog_threshold_us=config.redis.slowlog_threshold_us,
-        tracking_bytes_max=config.redis.tracking_bytes_max,
-        keyspace_events=config.redis.keyspace_events,
-    )
+    settings = _redis_settings(config)
     redis = RedisServer(gateway, node.relay, NamespaceUpdater(node), clients, settings, asyncio.get_running_loop())
+    node.env.rpc.serve(CONSOLE_CLIENTS, lambda _: report_clients(redis))
     grpc = partial(
         build_grpc_server,
         config.grpc.server,
@@ -192,6 +183,22 @@ def build_listeners(
 
     return ListenerGroup(listeners(config.listen)), ListenerGroup(
         [] if shared is None else listeners(shared), shared=True
+    )
+
+
+def _redis_settings(config: Config) -> RedisSettings:
+    """Returns the settings of the Redis server from the section `[redis]` of the configuration."""
+    return RedisSettings(
+        config.redis.deadline_ms,
+        config.redis.strict_multi,
+        config.redis.database_bytes_max,
+        database_kind=config.redis.database_kind,
+        strict_order=config.redis.strict_order,
+        script_cpu_ms=config.redis.script_cpu_ms,
+        script_memory_bytes=config.redis.script_memory_bytes,
+        slowlog_threshold_us=config.redis.slowlog_threshold_us,
+        tracking_bytes_max=config.redis.tracking_bytes_max,
+        keyspace_events=config.redis.keyspace_events,
     )
 
 

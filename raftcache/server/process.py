@@ -38,6 +38,7 @@ from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
 from raftcache.node.status import ProcessFindings
 from raftcache.server.access_control import AccessControl
+from raftcache.server.http.console.key_reader import KeyReader
 from raftcache.server.http.console.load import WINDOW_SECONDS, LoadRecorder
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.server.http.server import AdminHttpServer, HttpApplication
@@ -336,6 +337,7 @@ class NodeProcess:
         collector = FactsCollector(config, self._clock, self._memory, self._certificates)
         examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)
+        KeyReader(node).serve()
         self._event_replicator = EventReplicator(node, telemetry.journal)
         self._access = AccessControl(config, node, supervised=self._hosted is not None)
         return node
@@ -381,7 +383,8 @@ class NodeProcess:
             )
         )
         sampler = KeySampler(node, random.Random(secrets.randbits(64)))
-        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, LoadRecorder(node, metrics, sampler).end_window)
+        recorder = LoadRecorder(node, metrics, sampler, self._memory.own_bytes)
+        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, recorder.end_window)
         admin, admin_address = await self._open_admin_port(node, telemetry)
         ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, node.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)

@@ -28,7 +28,9 @@ Served = tuple[Cluster, Caller]
 
 
 def serve(root: Path, server: str) -> Iterator[Served]:
-    with metered_cluster(root, counts_calls=True, settings={"grpc.server": server}) as cluster:
+    with metered_cluster(
+        root, counts_calls=True, settings={"grpc.server": server, "console.key_browser": "local"}
+    ) as cluster:
         caller = Caller(cluster.nodes[0], SIZES)
         with caller.channel:
             caller.fill()

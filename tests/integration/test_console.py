@@ -15,6 +15,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+import redis
 
 import raftcache
 from raftcache.node.admin.findings import Finding
@@ -22,6 +23,7 @@ from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, Shard
 from raftcache.server.http.console.cluster import cluster_document
 from tests.framework.processes.browser import Browser, chromium
 from tests.framework.processes.cluster import running, wait_until
+from tests.framework.processes.ports import free_port
 
 pytestmark = pytest.mark.long
 
@@ -37,6 +39,12 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
         yield browser
 
 
+def sign_in(browser: Browser, user: str, secret: str) -> None:
+    browser.wait_for("#login:not([hidden])", "Sign in")
+    script = "const form = document.forms.login; [form.user.value, form.secret.value] = arguments; form.requestSubmit()"
+    browser.run(script, user, secret)
+
+
 def field_names(value: object) -> set[str]:
     if isinstance(value, dict):
         return set(value).union(
@@ -47,7 +55,11 @@ def field_names(value: object) -> set[str]:
 
 def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, tmp_path: Path) -> None:
     """The console shows load, a hostile key, a change, other host names, and the loss of a node, the quorum and its server."""
-    with running(tmp_path, shards=3, settings={"console.hosts": "cache.test"}) as cluster:
+    with running(
+        tmp_path,
+        shards=3,
+        settings={"console.hosts": "cache.test", "console.key_browser": "local", "redis.slowlog_threshold_us": 0},
+    ) as cluster:
         first, second, third = cluster.nodes
         drain = ["node", "drain", third.name, "--reason", HOSTILE, "--endpoints", first.address]
         subprocess.run([sys.executable, "-m", "raftcache.cli", *drain], check=True)
@@ -61,7 +73,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
                 client.put(HOSTILE, b"v")
                 client.get(HOSTILE)
                 documents.append(json.loads(first.http("/api/v1/load")[1]))
-                legends = " ".join(browser.texts("#charts .legend"))
+                legends = " ".join(browser.texts(".charts .legend"))
                 return (
                     [name] == browser.texts("#keys td:first-child")
                     and "–" not in legends
@@ -69,9 +81,26 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
                 )
 
             for host, name in (("cache.test", "hidden"), ("127.0.0.1", HOSTILE)):
-                browser.open(f"http://{host}:{first.admin_port}/")
+                browser.open(f"http://{host}:{first.admin_port}/#requests")
                 wait_until(partial(shows, name), "the hot key, and a number in each chart")
-        documents += [json.loads(first.http(f"/api/v1/{name}")[1]) for name in ("jobs", "events", "session")]
+                browser.wait_for("#slow", f"gRPC Put{name}")
+            browser.wait_for("#clients", "127.0.0.1gRPC")
+            with pytest.raises(raftcache.RaftCacheError):
+                client.incr(HOSTILE)
+            browser.wait_for("#failures", "gRPC Increment")
+            paths = (
+                "jobs",
+                "events",
+                "session",
+                "load",
+                "namespaces",
+                "clients",
+                "keys",
+                f"key?id={HOSTILE.encode().hex()}",
+            )
+            documents += [json.loads(first.http(f"/api/v1/{path}")[1]) for path in paths]
+        browser.wait_for("#namespaces", "default100%")
+        browser.click("nav [href='#cluster']")
         browser.wait_for("#summary", "Healthy")
         browser.wait_for("#jobs", HOSTILE)
         browser.wait_for("#events", "job_submitted")
@@ -100,24 +129,17 @@ def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path:
     """An open console asks for credentials once access control is on, and forgets what it has shown when a session ends."""
     password = "pässword: «long»"
 
-    def sign_in(user: str, secret: str) -> None:
-        browser.wait_for("#login:not([hidden])", "Sign in")
-        script = (
-            "const form = document.forms.login; [form.user.value, form.secret.value] = arguments; form.requestSubmit()"
-        )
-        browser.run(script, user, secret)
-
     with running(tmp_path, nodes=2, shards=1) as cluster:
         first, second = (f"http://127.0.0.1:{node.admin_port}/" for node in cluster.nodes)
         browser.open(first)
         browser.wait_for("#nodes", "n2")
         assert [""] == browser.texts("#account")
         cluster.enable_access_control(password.encode())
-        sign_in("root", "a wrong guess")
+        sign_in(browser, "root", "a wrong guess")
         browser.wait_for("#refusal", "the user name or the password is wrong")
         assert [""] == browser.texts("#nodes")
         browser.photograph("login")
-        sign_in("root", password)
+        sign_in(browser, "root", password)
         browser.wait_for("#account", "rootSign out")
         browser.wait_for("#nodes", "n2")
         assert "" == browser.run("return document.cookie + document.forms.login.secret.value")
@@ -126,7 +148,7 @@ def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path:
         browser.open(second, width=400, scheme="dark")
         browser.wait_for("#login:not([hidden])", "Sign in")
         browser.photograph("login-narrow")
-        sign_in("", (cluster.nodes[1].data / "admin.token").read_text().strip())
+        sign_in(browser, "", (cluster.nodes[1].data / "admin.token").read_text().strip())
         browser.wait_for("#account", "(node admin)")
         assert browser.run(FITS)
         browser.open(first)
@@ -135,6 +157,48 @@ def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path:
         browser.click("#logout")
         browser.wait_for("#login:not([hidden])", "Sign in")
         assert [""] == browser.texts("#nodes")
+
+
+def test_the_key_browser_shows_hostile_data_as_text(browser: Browser, tmp_path: Path) -> None:
+    """A signed-in user searches, pages and opens keys. They leave the page when the session ends."""
+    port, password = free_port(), "a long password"
+
+    def search(prefix: str, expected: str) -> None:
+        browser.run(
+            "const form = document.forms.search; form.prefix.value = arguments[0]; form.requestSubmit()", prefix
+        )
+        browser.wait_for("#found", expected)
+
+    with running(tmp_path, nodes=1, shards=2, settings={"listen.redis": f"127.0.0.1:{port}"}) as cluster:
+        with redis.Redis("127.0.0.1", port) as client:
+            client.mset({f"user:{at:02}": "v" for at in range(60)} | {b"\xff\0" * 900: bytes(range(256)) * 4000})
+            client.hset(HOSTILE, mapping={HOSTILE: HOSTILE, "long": "x" * 5000})
+            client.expire(HOSTILE, 3 * 86400)
+        url = f"http://{cluster.nodes[0].admin_address}/#browser"
+        browser.open(url)
+        browser.wait_for("#found", "needs a signed-in user")
+        cluster.enable_access_control(password.encode())
+        sign_in(browser, "root", password)
+        browser.wait_for("#account", "root")
+        for width, scheme in ((1360, "light"), (400, "dark")):
+            browser.open(url, width=width, scheme=scheme)
+            browser.wait_for("#found", f"{HOSTILE}hash3 d2 elements")
+            browser.click("#found td button")
+            browser.wait_for("#value table", HOSTILE * 2)
+            browser.photograph(f"keys-{scheme}")
+            assert ([], True) == (browser.texts("main img"), browser.run(FITS))
+            browser.click("#found .next")
+            browser.wait_for("#found", "user:59")
+            search("absent", "No key")
+            search(r"\xff\x00", "…string")
+            browser.click("#found td button")
+            browser.wait_for("#value pre", r"\x00\x01")
+            browser.click("#value .next")
+            browser.wait_for("#value", "Bytes 16385 to 32768 of 1024000")
+            assert ([], True) == (browser.errors(), browser.run(FITS))
+        browser.run("fetch('api/v1/logout', { method: 'POST', headers: { 'X-Requested-With': 'test' } })")
+        browser.wait_for("#refusal", "Your session has ended.")
+        assert "xff" not in browser.run("return document.body.textContent + document.forms.search.prefix.value")
 
 
 def large_cluster() -> dict[str, object]:
@@ -151,15 +215,36 @@ def large_cluster() -> dict[str, object]:
     info.findings = [Finding("node_down", f"node {HOSTILE} does not respond")] * 500
     wave = [None if 50 < age < 60 else 3 + math.sin(age / 7) for age in range(120)]
     rate = "operations_per_second"
+    space = {f"{what}_{part}_bytes": 2**33 for what in ("memory", "disk") for part in ("used", "free")}
     load = {
+        "namespaces": [],
+        "errors": [],
         "window_seconds": 5,
-        "nodes": [{"node": str(each.node), rate: 9000, "cpu_cores": 0.4} for each in info.nodes if each.alive],
+        "nodes": [
+            {"node": str(each.node), rate: 9000, "cpu_cores": 0.4, "connections": 80} | space
+            for each in info.nodes
+            if each.alive
+        ],
         "shards": [{"shard": at, "requests_per_second": 9000 if at == 777 else at**3 % 997} for at in range(1001)],
         "hot_keys": [{"key": key, "namespace": "n" * 63, "shard": 777, rate: 4000} for key in (HOSTILE, "k" * 400)],
         "history": {rate: [850_000] * 120, "get_p99_ms": wave},
     }
     job = {"id": 1, "what": HOSTILE, "state": "running", "by": "planner", "done": 9, "total": 31, "submitted_ms": 1}
-    return {"cluster": cluster_document(info), "load": load, "jobs": {"jobs": [job] * 256}, "events": {"events": []}}
+    full = {
+        "eviction": "none",
+        "keys": 10**6,
+        "keys_max": None,
+        "used_bytes": 2**40,
+        "bytes_max": 2**40,
+        "complete": True,
+    }
+    return {
+        "namespaces": {"namespaces": [full | {"name": f"{at:n>63}"} for at in range(90)]},
+        "cluster": cluster_document(info),
+        "load": load,
+        "jobs": {"jobs": [job] * 256},
+        "events": {"events": []},
+    }
 
 
 @contextmanager
@@ -183,6 +268,10 @@ def test_a_thousand_shards_fit_the_page(browser: Browser, tmp_path: Path, width:
     with served(tmp_path, large_cluster()) as url:
         browser.open(url, width=width, scheme=scheme)
         browser.wait_for("#findings", "497 more")
+        assert browser.run(FITS)
+        browser.photograph(f"large-overview-{scheme}")
+        browser.click("nav [href='#cluster']")
+        browser.wait_for("#events", "No events")
         browser.photograph(f"large-{scheme}")
         assert (1001, 96) == (len(browser.texts("#map button")), len(browser.texts(".node")))
         assert ["3", "777"] == browser.texts("#shards td:first-child")[:2]
@@ -197,9 +286,9 @@ def test_a_thousand_shards_fit_the_page(browser: Browser, tmp_path: Path, width:
 def test_a_page_that_takes_names_for_markup_is_noticed(browser: Browser, tmp_path: Path) -> None:
     """This is the canary for the console tests: a page that renders names as markup is detected."""
     with served(tmp_path, {"load": large_cluster()["load"]}) as url:
-        script = tmp_path / "cache" / "console.js"
-        careless = 'Object.assign(html("code"), { innerHTML: key })'
-        script.write_text(script.read_text().replace('html("code", { title: key }, key)', careless))
+        script = tmp_path / "cache" / "views.js"
+        careless = 'Object.assign(html("code"), { innerHTML: text })'
+        script.write_text(script.read_text().replace('html("code", { title: text }, text)', careless))
         browser.open(url)
         browser.wait_for("#keys", "kkk")
         assert [""] == browser.texts("main img")

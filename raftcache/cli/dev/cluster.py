@@ -145,6 +145,7 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
         f"listen.admin={node.admin}",
         *(f"listen.{name}={address}" for name, address in node.redis.items()),
         "log.format=json",
+        "console.key_browser=local",
         *cluster.settings,
     ]
     # -P: the working directory must not decide which code runs. In a clone it would be the interpreted build.

@@ -5,7 +5,7 @@ GET  /readyz           public   200 if clients should come here, else 503. Only 
 GET  /metrics          monitor  Prometheus' text format, or OpenMetrics on request
 GET  /version          monitor  JSON
 GET  / and its files   public   the console's page, which holds nothing of the cluster
-GET  /api/v1/...       monitor  see `console`
+GET  /api/v1/...       monitor  see `console`; the key browser also needs rights on the keys
 POST /api/v1/login     monitor  begins a session of the console
 POST /api/v1/logout    public   ends it
 """
@@ -20,6 +20,7 @@ from raftcache.config.settings import Config
 from raftcache.node.node import Node
 from raftcache.server.http.application import AdminApplication, connection_of, live
 from raftcache.server.http.console.access import ConsoleAccess
+from raftcache.server.http.console.key_browser import KeyBrowser
 from raftcache.server.http.console.routes import WebConsole
 from raftcache.server.http.readiness import ReadinessCheck, readiness_report
 from raftcache.server.http.request_access import RequestAccess
@@ -61,5 +62,6 @@ def node_application(
     router.add_get("/metrics", show_metrics)
     router.add_get("/version", show_version)
     if config.console.enabled:
-        WebConsole(node, ConsoleAccess(config, authorizer, access), access).add_to(application.app)
+        rules = ConsoleAccess(config, authorizer, access)
+        WebConsole(node, rules, access, KeyBrowser(node, authorizer)).add_to(application.app)
     return application

@@ -75,6 +75,10 @@ class RequestAccess:
         """
         return self._authorizer.may_monitor(await self._checked_login(request))
 
+    def login(self, request: web.Request) -> Login:
+        """Returns the credentials of a request that `admit` has let through to a route that is not public."""
+        return request[_LOGIN]
+
     def permissions(self, request: web.Request) -> Permissions | None:
         """Returns the rights on keys that the caller of an admitted request has now, or None if it has been signed out
         meanwhile, or this node's copy of the users and roles is too old to tell.

@@ -67,10 +67,10 @@ class MemoryMonitor:
     def free_bytes(self) -> int:
         """Returns how many bytes the process may still allocate. It is cheap enough to call on every tick."""
         if self._clock.monotonic_ns() - self._read_ns >= NS_PER_SECOND:
-            if self._own_bytes_max - self._own_bytes() < 2 * memory_reserve(self.limit_bytes):
+            if self._own_bytes_max - self.own_bytes() < 2 * memory_reserve(self.limit_bytes):
                 _trim_heap()
             self._read_cgroups()
-        return max(0, self._own_bytes_max - self._own_bytes())
+        return max(0, self._own_bytes_max - self.own_bytes())
 
     def _read(self, path: Path) -> str:
         """Returns a file's text, or its last known text if it cannot be read now. File descriptors tend to run out
@@ -79,7 +79,7 @@ class MemoryMonitor:
         text = self._texts[path] = _read_text(path) or self._texts.get(path, "")
         return text
 
-    def _own_bytes(self) -> int:
+    def own_bytes(self) -> int:
         """Returns the resident memory of this process, without file-backed pages."""
         pages = self._read(self._statm).split()
         return (int(pages[1]) - int(pages[2])) * mmap.PAGESIZE if pages else 0  # resident, but for files
@@ -93,7 +93,7 @@ class MemoryMonitor:
             # "No limit" is `max` in version 2, and nearly 2**63 in version 1.
             if limits and (limit := min(limits)) < 1 << 62:
                 lines = map(str.split, self._read(directory / "memory.stat").splitlines())
-                others = sum(int(line[1]) for line in lines if line[0] in version.taken) - self._own_bytes()
+                others = sum(int(line[1]) for line in lines if line[0] in version.taken) - self.own_bytes()
                 self.limit_bytes = min(self.limit_bytes, limit)
                 self._own_bytes_max = min(self._own_bytes_max, limit - max(0, others))
 

@@ -488,20 +488,27 @@ def replay(caller: Caller) -> Load:
 
 ADMIN_PATHS = (
     "/",
+    "/api/v1/clients",
     "/api/v1/cluster",
     "/api/v1/events",
     "/api/v1/load",
     "/api/v1/jobs",
+    "/api/v1/key",
+    "/api/v1/keys",
     "/api/v1/login",
     "/api/v1/logout",
+    "/api/v1/namespaces",
     "/api/v1/session",
     "/console.css",
     "/console.js",
+    "/elements.js",
     "/icon.svg",
+    "/keys.js",
     "/livez",
     "/metrics",
     "/readyz",
     "/version",
+    "/views.js",
 )
 
 
@@ -524,6 +531,10 @@ def admin_loads(caller: Caller, path: str) -> Iterator[Load]:
                 Counter(),
             )
 
+    if path in ("/api/v1/key", "/api/v1/keys"):
+        # The largest value, with every byte that must be escaped.
+        caller.call("KvService/Put", key=b"browsed", value=bytes(range(256)) * (len(LARGE_VALUE) // 256))
+        path += f"?{'id' if path.endswith('key') else 'prefix'}={b'browsed'.hex()}"
     method = "POST" if path.endswith(("/login", "/logout")) else "HEAD"
     start = (
         f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nX-Requested-With: test\r\nAuthorization: Bearer x\r\n".encode()

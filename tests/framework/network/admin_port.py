@@ -17,7 +17,8 @@ from raftcache.clock import SystemClock
 from raftcache.config.settings import Config
 from raftcache.node.node import Node
 from raftcache.server.http.application import AdminApplication
-from raftcache.server.http.console import cluster, load
+from raftcache.server.http.console import clients, cluster, load
+from raftcache.server.http.console.key_browser import KeyBrowser
 from raftcache.server.http.node_pages import node_application
 from raftcache.server.http.readiness import ReadinessCheck
 from raftcache.server.http.server import CONNECTIONS_MAX, AdminHttpServer
@@ -132,8 +133,10 @@ def fake_documents(monkeypatch: pytest.MonkeyPatch, *hot_keys: tuple[str | None,
     given hot keys, each with its namespace.
     """
     document = {"about": "confidential"}
-    for name in ("fetch_cluster", "fetch_jobs", "fetch_events"):
+    for name in ("fetch_cluster", "fetch_namespaces", "fetch_jobs", "fetch_events"):
         monkeypatch.setattr(cluster, name, AsyncMock(return_value=document))
+    for owner, name in ((clients, "fetch_clients"), (KeyBrowser, "search"), (KeyBrowser, "show")):
+        monkeypatch.setattr(owner, name, AsyncMock(return_value=document))
     with_keys = document | {"hot_keys": [{"namespace": namespace, "key": key} for namespace, key in hot_keys]}
     monkeypatch.setattr(load, "fetch_cluster_load", AsyncMock(return_value=with_keys))
 

@@ -39,10 +39,12 @@ class Browser:
         options = {"binary": program("chromium"), "args": [*FLAGS, f"--user-data-dir={profile}"]}
         self._path += "/" + self._post("", capabilities={"alwaysMatch": {"goog:chromeOptions": options}})["sessionId"]
 
-    def open(self, url: str, *, width: int = 1360, scheme: str = "light") -> None:
+    def open(self, url: str, *, width: int = 1360, height: int = 900, scheme: str = "light") -> None:
         self._post("/url", url="about:blank")
         self.errors()
-        self._devtools("Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=False)
+        self._devtools(
+            "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False
+        )
         self._devtools("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
         self._post("/url", url=url)
 

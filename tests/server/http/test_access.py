@@ -46,6 +46,9 @@ PUBLIC = {
     "GET /": 200,
     "GET /console.css": 200,
     "GET /console.js": 200,
+    "GET /elements.js": 200,
+    "GET /keys.js": 200,
+    "GET /views.js": 200,
     "GET /icon.svg": 200,
     "POST /api/v1/logout": 204,
 }
@@ -57,6 +60,10 @@ FOR_MONITORS = {
     "GET /api/v1/events": 200,
     "GET /api/v1/jobs": 200,
     "GET /api/v1/load": 200,
+    "GET /api/v1/namespaces": 200,
+    "GET /api/v1/clients": 200,
+    "GET /api/v1/keys": 200,
+    "GET /api/v1/key": 200,
     "GET /api/v1/session": 200,
     "POST /api/v1/login": 204,
 }

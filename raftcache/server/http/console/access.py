@@ -1,9 +1,10 @@
-"""Decides under which host names the web console is served, and who may see key names in it.
+"""Decides under which host names the web console is served, and who may see keys and values in it.
 
 - A hostile web page can point its own DNS name at a node, and read responses through an operator's browser (DNS
   rebinding; etcd was open to it until 3.4). The browser sends that name as Host, so only IP addresses and known names
   are served.
 - Key names are users' data. By default they go only to callers who could read the keys on the client port anyway.
+- Values go only to signed-in users by default, because a proxy can make any caller seem local.
 """
 
 import ipaddress
@@ -15,6 +16,7 @@ from aiohttp import hdrs, web
 from raftcache.auth.authorizer import Authorizer
 from raftcache.config.settings import Config
 from raftcache.config.validation import is_loopback
+from raftcache.errors import PermissionDenied
 from raftcache.server.http.request_access import RequestAccess
 
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?", re.ASCII)
@@ -32,6 +34,7 @@ class ConsoleAccess:
         names = ("localhost", socket.gethostname(), *own, *console.hosts.split(","))
         self._names = {_host_name(each) for each in names} - {""}
         self._key_names = console.key_names
+        self._key_browser = console.key_browser
         self._client_port_has_tls = bool(config.tls.client_cert)
 
     def allows_host(self, request: web.Request) -> bool:
@@ -52,6 +55,31 @@ class ConsoleAccess:
         permissions = self._access.permissions(request)
         if permissions is None or not permissions.in_namespace(namespace).readable.contains(key):
             return False
+        return self._allows_key_names(request)
+
+    def shows_requests_of(self, request: web.Request, user_id: int) -> bool:
+        """Returns whether the caller may see the keys in a user's slow requests, and the names of its clients. It must
+        be that user or have all rights on all keys, and the setting `console.key_names` must allow it.
+        """
+        permissions = self._access.permissions(request)
+        if permissions is None or not (permissions.all_keys or permissions.user_id == user_id):
+            return False
+        return self._allows_key_names(request)
+
+    def require_key_browser(self, request: web.Request) -> None:
+        """Raises `PermissionDenied` unless this node's settings let the caller use the key browser."""
+        if self._key_browser == "off":
+            raise PermissionDenied("the key browser is switched off by the setting `console.key_browser`")
+        if not self._authorizer.enabled and not (self._key_browser == "local" and _is_local(request)):
+            raise PermissionDenied(
+                "the key browser needs a signed-in user, and access control is off. With `console.key_browser = local` "
+                "it also serves callers on the node's machine"
+            )
+        if not self._allows_key_names(request):
+            raise PermissionDenied("the setting `console.key_names` hides keys from this caller")
+
+    def _allows_key_names(self, request: web.Request) -> bool:
+        """Returns whether the setting `console.key_names` lets the caller see the names of keys."""
         policy = self._key_names
         if policy == "auto":
             policy = "always" if self._authorizer.enabled else "never" if self._client_port_has_tls else "local"

@@ -1,4 +1,4 @@
-"""The console's JSON documents for the cluster, its jobs and its events. docs/operating/console.md explains each field.
+"""The console's JSON documents for the cluster, its namespaces, jobs and events. docs/operating/console.md has the fields.
 
 Fields are listed one by one: the port may be open to all, so nothing must become public just by being added to a
 class. Ids of nodes and clusters are strings, because JavaScript rounds numbers beyond 53 bits. Each `fetch_` function
@@ -11,8 +11,9 @@ from raftcache.catalog.jobs import Job
 from raftcache.ids import cluster_id_in_realm
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
-from raftcache.node.admin.model import ClusterInfo, NodeInfo, ShardInfo
+from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo
 from raftcache.node.node import Node
+from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.telemetry.events import EventFilter, JournalEvent, redact_keys
 
 Document = dict[str, Any]
@@ -26,7 +27,8 @@ more.
 
 async def fetch_cluster(node: Node) -> Document:
     """Collects the cluster's status, as `raftcache status` does, and returns the document of /api/v1/cluster."""
-    return cluster_document(await ClusterAdmin(node).cluster(), node.env.realm)
+    document = cluster_document(await ClusterAdmin(node).cluster(), node.env.realm)
+    return document | {"last_backup_ms": node.require_engine().metadata.backup_status.last_success_ms}
 
 
 def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
@@ -42,6 +44,11 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
     }
 
 
+async def fetch_namespaces(node: Node) -> Document:
+    """Returns the document of /api/v1/namespaces: the size and the quota of each, as `raftcache namespace list` has them."""
+    return {"namespaces": [_namespace_document(each) for each in await ClusterAdmin(node).namespaces.describe("")]}
+
+
 async def fetch_jobs(node: Node) -> Document:
     """Returns the web console's document of the cluster's jobs (long operations, such as replica moves): the open ones,
     followed by those that ended last. It reads this node's copy of the cluster metadata.
@@ -55,6 +62,20 @@ async def fetch_events(node: Node) -> Document:
     """Returns the console's document of the latest events of all nodes, newest first."""
     found, _ = await ClusterAdmin(node).diagnostics.events(EventFilter(limit=EVENTS_MAX))
     return {"events": [_event_document(event) for event in reversed(found)]}
+
+
+def _namespace_document(info: NamespaceInfo) -> Document:
+    """Returns a namespace's size, quota and eviction policy as JSON for the web console."""
+    namespace = info.namespace
+    return {
+        "name": namespace.name,
+        "eviction": namespace.eviction.name.lower(),
+        "keys": sum(share.keys for share in info.shares),
+        "keys_max": namespace.keys_max if namespace.keys_max < UNLIMITED else None,
+        "used_bytes": sum(share.used_bytes for share in info.shares),
+        "bytes_max": namespace.bytes_max if namespace.bytes_max < UNLIMITED else None,
+        "complete": not info.silent_shards,
+    }
 
 
 def _job_document(job: Job) -> Document:

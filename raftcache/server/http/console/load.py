@@ -4,14 +4,15 @@ them.
 Rules of this file:
 - A node keeps ten minutes in memory, so a page that is opened after an incident still shows it.
 - Windows of different nodes are matched by their age, because wall clocks may differ.
+- Each node subtracts its own counters, so a restart or a new leader causes no false peak.
 - Rates are summed over the nodes. Percentiles cannot be summed, so the cluster's is that of its slowest node.
 """
 
 from bisect import bisect_left
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, zip_longest
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 from msgspec import Struct, structs
 
@@ -20,6 +21,7 @@ from raftcache.ids import ReplicaId
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.server.http.console.cluster import Document
+from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
@@ -29,42 +31,81 @@ from raftcache.telemetry.metrics import Metrics
 WINDOW_SECONDS = 5
 WINDOWS_MAX = 120
 HOT_KEYS_MAX = 10
+NAMESPACE_WINDOWS = 12
+"""The windows over which a namespace's rates are averaged: a minute, so that a quiet one has a hit ratio too."""
 
 LoadHistory = dict[str, list[float | None]]
 """Time series by name, with one value for each window, newest first. None means that a window had no samples."""
 
 _Counted = TypeVar("_Counted")
 _RATE = "operations_per_second"
+_ACTIVITIES = ("hits", "misses", "evictions", "expirations")
 
 
 class NodeLoad(Struct):
     """One node's report to the web console: its load in the latest window of 5 s, and the history of earlier windows."""
 
     node: dict[str, float | None] = {}
-    """The node's request rate, latencies and CPU use by name. It is empty before the first window has ended."""
+    """The node's rates, latencies and use of resources by name. It is empty before the first window has ended."""
     shards: list[tuple[int, float]] = []
     """`(shard, requests per second)` for each replica that got requests."""
     hot_keys: list[tuple[int, bytes, float]] = []
     """`(namespace, key, operations per second)` for the most used keys."""
     history: LoadHistory = {}
+    namespaces: list[tuple[int, str, float]] = []
+    """`(namespace, what, rate per second)` for the hits, misses, evictions and expirations of the last minute."""
+    errors: list[tuple[str, str, int]] = []
+    """`(method, gRPC status, count)` for the requests that have failed in the last ten minutes."""
 
 
 CONSOLE_LOAD = Rpc(79, None, NodeLoad, timeout_ms=1500)
 """The RPC that returns the receiver's load for the web console."""
 
 
+class WindowedCounts(Generic[_Counted]):
+    """Keeps how much some growing counters have increased in each of the latest windows of time."""
+
+    def __init__(self, windows_max: int) -> None:
+        self._totals = Counter[_Counted]()
+        self._windows: deque[tuple[float, Counter[_Counted]]] = deque(maxlen=windows_max)
+
+    def end_window(self, totals: Mapping[_Counted, int], seconds: float) -> Counter[_Counted]:
+        """Ends a window that has lasted `seconds`, with the counters now at `totals`. Returns their increase in it."""
+        before, self._totals = self._totals, Counter(totals)
+        increase = self._totals - before
+        self._windows.append((seconds, increase))
+        return increase
+
+    def increase(self) -> Counter[_Counted]:
+        """Returns how much each counter has increased in all kept windows together."""
+        total = Counter[_Counted]()
+        for _, increase in self._windows:
+            total.update(increase)
+        return total
+
+    def rates(self) -> dict[_Counted, float]:
+        """Returns the mean increase per second of each counter in the kept windows."""
+        seconds = sum(each for each, _ in self._windows)
+        return {counted: count / seconds for counted, count in self.increase().items()}
+
+
 class LoadRecorder:
-    """Records this node's request rate, latencies, CPU use and hot keys in windows of 5 s, and reports them to the node
-    that serves the console.
+    """Records this node's rates, errors, latencies, resources and hot keys in windows of 5 s, and reports them to the
+    node that serves the console.
     """
 
-    def __init__(self, node: Node, metrics: Metrics, sampler: KeySampler) -> None:
+    def __init__(self, node: Node, metrics: Metrics, sampler: KeySampler, memory_used: Callable[[], int]) -> None:
+        """Starts the first window. `memory_used` returns the bytes of memory that the process uses."""
+        self._memory_used = memory_used
         self._node = node
         self._metrics = metrics
         self._sampler = sampler
         # The counters when the present window began.
         self._began_ns = node.clock.monotonic_ns()
         self._cpu_ns = node.env.cpu_ns()
+        self._operations = WindowedCounts[str](1)
+        self._errors = WindowedCounts[tuple[str, str]](WINDOWS_MAX)
+        self._activity = WindowedCounts[tuple[int, str]](NAMESPACE_WINDOWS)
         self._offered: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
@@ -80,21 +121,54 @@ class LoadRecorder:
         windows = min(round(seconds / WINDOW_SECONDS), WINDOWS_MAX)
         if not windows:
             return
-        operations, hot = self._sampler.end_window()
-        point = {_RATE: round(operations / seconds, 1), **self._latencies()}
+        _, hot = self._sampler.end_window()
+        point = {**self._rates(seconds), **self._latencies()}
         for name, value in point.items():
             self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
         self._latest = NodeLoad(
-            node=point | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
+            node=point
+            | self._resources()
+            | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
             shards=self._shard_rates(seconds),
             hot_keys=[(namespace, key, count / seconds) for (namespace, key), count in hot.items()],
         )
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
+    def _rates(self, seconds: float) -> dict[str, float]:
+        """Returns the operations, errors, hits, misses, evictions and expirations per second since the previous call,
+        which was `seconds` ago.
+        """
+        counts = dict.fromkeys(_ACTIVITIES, 0)
+        activity = self._node.env.activity.by_namespace
+        # Reads of the cluster metadata are counted too, in a namespace that is not listed.
+        listed = self._node.engine.metadata.namespaces.by_name.values() if self._node.engine is not None else ()
+        used = [each.number for each in listed if each.number in activity]
+        totals = {(number, what): getattr(activity[number], what) for number in used for what in _ACTIVITIES}
+        for (_, what), count in self._activity.end_window(totals, seconds).items():
+            counts[what] += count
+        counts["operations"] = self._operations.end_window(self._metrics.operations(), seconds).total()
+        counts["errors"] = self._errors.end_window(self._metrics.errors(), seconds).total()
+        return {f"{what}_per_second": round(count / seconds, 2) for what, count in counts.items()}
+
+    def _resources(self) -> dict[str, float]:
+        """Returns this node's number of client connections, and its used and available memory and disk space."""
+        env, engine = self._node.env, self._node.engine
+        stored = 0
+        if engine is not None:
+            stored = engine.wal.log_bytes + sum(each.space.state_bytes for each in engine.replicas.values())
+        return {
+            "connections": self._metrics.count_connections(),
+            "memory_used_bytes": self._memory_used(),
+            "memory_free_bytes": env.memory_free(),
+            "disk_used_bytes": stored,
+            "disk_free_bytes": env.disk_free(),
+        }
+
     def _latencies(self) -> dict[str, float | None]:
-        """Returns the p50 and p99 in milliseconds of gets, puts, fsyncs and event-loop lag since the previous call."""
+        """Returns the p50 and p99 in milliseconds of requests, gets, puts, fsyncs and loop lag since the last call."""
         metrics = self._metrics
         histograms = {
+            "request": metrics.request_seconds(),
             "get": metrics.rpc_seconds("Get", "redis.get"),
             "put": metrics.rpc_seconds("Put", "redis.set"),
             "fsync": metrics.wal_fsync_seconds,
@@ -121,7 +195,12 @@ class LoadRecorder:
         """Serves the RPC with which the web console asks for this node's load: returns the latest window's figures and
         the history of earlier ones.
         """
-        return structs.replace(self._latest, history={name: list(values) for name, values in self._history.items()})
+        return structs.replace(
+            self._latest,
+            history={name: list(values) for name, values in self._history.items()},
+            namespaces=[(*counted, rate) for counted, rate in self._activity.rates().items()],
+            errors=[(*kind, count) for kind, count in self._errors.increase().items()],
+        )
 
 
 def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) -> float | None:
@@ -146,7 +225,13 @@ async def fetch_cluster_load(node: Node) -> Document:
     reports = await PeerClient(node).call_all(node.require_engine().metadata.nodes, CONSOLE_LOAD, None)
     shards: defaultdict[int, float] = defaultdict(float)
     keys: defaultdict[NamespacedKey, float] = defaultdict(float)
+    activity: defaultdict[tuple[int, str], float] = defaultdict(float)
+    errors = Counter[tuple[str, str]]()
     for report in reports.values():
+        for namespace, what, rate in report.namespaces:
+            activity[namespace, what] += rate
+        for method, code, count in report.errors:
+            errors[method, code] += count
         for shard, rate in report.shards:
             shards[shard] += rate
         for namespace, key, rate in report.hot_keys:
@@ -164,6 +249,11 @@ async def fetch_cluster_load(node: Node) -> Document:
             }
             for (namespace, key), rate in _busiest_first(keys)[:HOT_KEYS_MAX]
         ],
+        "namespaces": [
+            {"name": name, **{f"{what}_per_second": round(activity[number, what], 3) for what in _ACTIVITIES}}
+            for number, name in namespaces.items()
+        ],
+        "errors": [{"method": method, "code": code, "count": count} for (method, code), count in errors.most_common()],
         "shards": [{"shard": shard, "requests_per_second": rate} for shard, rate in _busiest_first(shards)],
         "nodes": [{"node": str(node_id), **report.node} for node_id, report in sorted(reports.items()) if report.node],
         "history": merge_histories([report.history for report in reports.values()]),
@@ -171,14 +261,17 @@ async def fetch_cluster_load(node: Node) -> Document:
 
 
 def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool]) -> Document:
-    """Returns a console document with its hot keys, if it has any, as one viewer may see them: as text if
+    """Returns the document of /api/v1/load with its hot keys as one viewer may see them: as text if
     `is_visible(namespace, key)`, and otherwise as None. For a key of a dropped namespace, `is_visible` gets "" as the
     namespace.
     """
-    if "hot_keys" not in document:
-        return document
     hot_keys = [
-        each | {"key": _key_name(each["key"]) if is_visible(each["namespace"] or "", each["key"]) else None}
+        each
+        | {
+            "key": abbreviated(each["key"], PLAIN_KEY_BYTES_MAX)
+            if is_visible(each["namespace"] or "", each["key"])
+            else None
+        }
         for each in document["hot_keys"]
     ]
     return document | {"hot_keys": hot_keys}
@@ -192,29 +285,9 @@ def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
     for name in sorted({name for history in histories for name in history}):
         windows = zip_longest(*(history.get(name, ()) for history in histories))
         known = ([value for value in window if value is not None] for window in windows)
-        cluster[name] = [round(sum(values), 1) if name == _RATE else max(values, default=None) for values in known]
+        is_rate = name.endswith("_per_second")
+        cluster[name] = [round(sum(values), 2) if is_rate else max(values, default=None) for values in known]
     return cluster
-
-
-def _key_name(key: bytes) -> str:
-    """Returns the stored key of a hot key as text.
-    Of a long key only the beginning is known, followed by an ellipsis.
-    """
-    return printable(key[:PLAIN_KEY_BYTES_MAX]) + ("…" if len(key) > PLAIN_KEY_BYTES_MAX else "")
-
-
-def printable(key: bytes) -> str:
-    """Returns a key as text. Backslashes, bytes that are not UTF-8, and control characters, which could disguise a key,
-    become `\\xNN`.
-    """
-    return "".join(
-        each if each.isprintable() and each != "\\" else _escape(each) for each in key.decode(errors="surrogateescape")
-    )
-
-
-def _escape(character: str) -> str:
-    """Returns the UTF-8 bytes of a character as hexadecimal escapes, to show an unprintable part of a key."""
-    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
 
 
 def _busiest_first(rates: Mapping[_Counted, float]) -> list[tuple[_Counted, float]]:

@@ -13,6 +13,7 @@ import pytest
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config import settings
 from raftcache.config.settings import Config
+from raftcache.gateway.traffic import OperationCounter
 from raftcache.node.node import Node
 from raftcache.server.http.console import cluster
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
@@ -20,10 +21,10 @@ from raftcache.server.http.console.load import (
     LoadRecorder,
     fetch_cluster_load,
     percentile_ms,
-    printable,
     with_key_names,
 )
 from raftcache.server.http.console.routes import CACHE_NS, CachedDocument
+from raftcache.server.http.console.text import printable
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
@@ -145,10 +146,13 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
     recorders = []
     for node, took_ns in ((nodes[1], 700_000), (nodes[2], 3_000_000)):
         metrics, sampler = Metrics(), KeySampler(node.server, Random(1))
-        recorders.append(LoadRecorder(node.server, metrics, sampler))
+        recorders.append(LoadRecorder(node.server, metrics, sampler, lambda: 0))
         deadline_ns = node.server.clock.monotonic_ns() + NS_PER_SECOND
-        sampler.submit([Request(None, Get(b"hot"), slot_of(b"hot"), deadline_ns) for _ in range(50)], Mock())
+        OperationCounter(sampler, metrics).submit(
+            [Request(None, Get(b"hot"), slot_of(b"hot"), deadline_ns) for _ in range(50)], Mock()
+        )
         metrics.rpc("Get", "OK", took_ns)
+        metrics.rpc("redis.hget", "UNAVAILABLE", took_ns, 5)
     nodes[3].kill()
 
     def after(seconds: int) -> Any:
@@ -165,7 +169,10 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
     assert ["1", "2"] == [each["node"] for each in load["nodes"]]
     load = after(10)
     assert [] == load["hot_keys"]
-    assert ([0, 0, 20], [None, None, 3]) == (load["history"]["operations_per_second"], load["history"]["get_p50_ms"])
+    assert [{"method": "redis.hget", "code": "UNAVAILABLE", "count": 10}] == load["errors"]
+    assert ([0, 0, 0], [0, 0, 20]) == (load["history"]["hits_per_second"], load["history"]["misses_per_second"])
+    assert round(100 / 15, 3) == load["namespaces"][0]["misses_per_second"]
+    assert ([0, 0, 22], [None, None, 3]) == (load["history"]["operations_per_second"], load["history"]["get_p50_ms"])
 
 
 def test_a_node_says_why_it_has_no_document() -> None:

@@ -1,0 +1,191 @@
+"""Reads keys for the console's key browser, on the node that leads their shard.
+
+Rules of this file:
+- A read leaves no trace. It is no hit or miss, no use for eviction, and renews no sliding TTL.
+- Values are cut here, so a response is small whatever a key holds.
+- The node that asks has checked its user's rights.
+
+Caveat: the reads are not linearizable. A leader that was deposed a moment ago may still answer.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from raftcache.errors import Unavailable
+from raftcache.ids import ShardId
+from raftcache.node.leader_reader import LeaderPages, LeaderReader
+from raftcache.node.node import Node
+from raftcache.server.http.console.text import abbreviated, printable
+from raftcache.shard.rpc.declaration import Rpc
+from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
+from raftcache.statemachine.collections.element_list import ElementList
+from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.sorted_set import SortedSet
+from raftcache.statemachine.collections.stream import EntryStream
+from raftcache.statemachine.model.footprint import collection_footprint, footprint
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
+from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
+
+READ_BYTES_MAX = 1 << 20
+"""One request stops reading values or pages once they have this many bytes, which takes about a millisecond."""
+VALUE_BYTES_MAX = 16 << 10
+"""The bytes of a value, or of its elements, at which a response ends. They take a few milliseconds to escape."""
+ELEMENTS_MAX = 50
+"""The most elements of a collection in one response."""
+ELEMENT_BYTES_MAX = 1 << 10
+"""The most bytes that the key browser shows of one field, member or element of a collection."""
+
+
+class KeySummary(Struct):
+    """What the key browser shows of a key besides its value."""
+
+    stored_key: bytes
+    """The key itself, or of a long key its beginning and a hash."""
+    type: str
+    ttl_ms: int | None
+    sliding: bool
+    leased: bool
+    used_bytes: int
+    """The bytes that the key counts for in its namespace's quota."""
+    length: int
+    """The bytes of a plain value, or the number of elements of a collection."""
+
+
+class ListingRequest(Struct):
+    """Asks for up to `limit` keys of one shard in `[lo, hi)`, beginning at the stored key `start`."""
+
+    shard: ShardId
+    namespace: int
+    lo: bytes
+    hi: bytes | None
+    start: bytes
+    limit: int
+
+
+class KeyListing(Struct):
+    """Some keys in ascending order, and the stored key at which their listing continues, or None at its end."""
+
+    keys: list[KeySummary]
+    next_key: bytes | None
+
+
+class PreviewRequest(Struct):
+    """Asks for a part of a key's value, which begins at the byte or element number `offset`."""
+
+    shard: ShardId
+    namespace: int
+    stored_key: bytes
+    offset: int
+
+
+class ValuePreview(Struct):
+    """A part of a key's value as text: `value` for a plain one, and `elements` for a collection."""
+
+    summary: KeySummary
+    end: int
+    """The number of the first byte or element after this part."""
+    value: str | None = None
+    elements: list[tuple[str, str]] | None = None
+    """Each element's field, position, score or id, with its content."""
+
+
+CONSOLE_KEYS = Rpc(123, ListingRequest, KeyListing, timeout_ms=3000)
+"""The RPC that lists keys of a shard that the receiver leads."""
+CONSOLE_VALUE = Rpc(124, PreviewRequest, ValuePreview | None, timeout_ms=3000)
+"""The RPC that returns a part of a value in a shard that the receiver leads, or None if the key is absent."""
+
+
+class KeyReader:
+    """Serves the key browser's RPCs for the shards that one node leads. For any other shard they raise `Unavailable`."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def serve(self) -> None:
+        """Starts to respond to the key browsers of all nodes."""
+        self._node.env.rpc.serve(CONSOLE_KEYS, self._list)
+        self._node.env.rpc.serve(CONSOLE_VALUE, self._preview)
+
+    def _list(self, request: ListingRequest) -> KeyListing:
+        """Returns the requested keys of a shard. They are fewer than the limit if their values are large."""
+        scan = Scan(
+            request.lo, request.hi, request.limit, READ_BYTES_MAX, namespace=request.namespace, start=request.start
+        )
+        _, found = self._scan(request.shard, scan)
+        return KeyListing([_summary_of(each) for each in found.entries], found.next_key if found.more else None)
+
+    def _preview(self, request: PreviewRequest) -> ValuePreview | None:
+        """Returns the requested part of a key's value, or None if the key is absent."""
+        key, offset = request.stored_key, request.offset
+        # Only a scan can find a long key by its stored key.
+        scan = Scan(key[:PLAIN_KEY_BYTES_MAX], limit=1, namespace=request.namespace, start=key)
+        reader, found = self._scan(request.shard, scan)
+        if not found.entries or stored_key(found.entries[0].key) != key:
+            return None
+        entry = found.entries[0]
+        summary = _summary_of(entry)
+        if not entry.root:
+            part = entry.value[offset : offset + VALUE_BYTES_MAX]
+            return ValuePreview(summary, offset + len(part), value=printable(part, keep="\n\t\\"))
+        pages, elements = LeaderPages(reader, entry, request.namespace), []
+        lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)
+        shown_bytes = 0
+        for label, content in _elements_of(decode_collection(entry.root, pages, 0), lo, hi):
+            elements.append((abbreviated(label, ELEMENT_BYTES_MAX), abbreviated(content, ELEMENT_BYTES_MAX)))
+            shown_bytes += min(len(label), ELEMENT_BYTES_MAX) + min(len(content), ELEMENT_BYTES_MAX)
+            if shown_bytes >= VALUE_BYTES_MAX or pages.read_bytes >= READ_BYTES_MAX:
+                break
+        return ValuePreview(summary, offset + len(elements), elements=elements)
+
+    def _scan(self, shard: ShardId, scan: Scan) -> tuple[LeaderReader, ScanResult]:
+        """Runs `scan` on this node's leader of `shard`, and returns the reader that it has used and the result.
+
+        Raises: `Unavailable` if the node does not lead the shard or is in the middle of applying a command.
+        """
+        reader = LeaderReader(self._node.require_engine(), shard, self._node.clock.monotonic_ns())
+        found, _ = reader.list_keys(scan, hide_due=True)
+        if not reader.is_snapshot:
+            raise Unavailable(f"shard {shard} is applying a large write: try again")
+        return reader, found
+
+
+def _summary_of(entry: KeyEntry) -> KeySummary:
+    """Returns the type, TTL and size of the key `entry`. It reads no page of a collection."""
+    key_bytes, root = len(entry.key), entry.root
+    return KeySummary(
+        stored_key(entry.key),
+        entry.value_type.name.lower(),
+        ttl_ms=entry.ttl_ms if entry.expiry_ms else None,
+        sliding=bool(entry.sliding_ms),
+        leased=bool(entry.lease),
+        used_bytes=collection_footprint(key_bytes, root) if root else footprint(key_bytes, len(entry.value)),
+        length=length_of_root(root) if root else len(entry.value),
+    )
+
+
+def _elements_of(collection: Collection, lo: int, hi: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the elements of a collection at the positions `[lo, hi)`, each as a label and its content. The label is a
+    hash's field, a sorted set's score, a stream's id, and otherwise the position.
+    """
+    match collection.value_type:
+        case ValueType.HASH:
+            for fields, values in FieldMap(collection).chunks(lo, hi):
+                yield from zip(fields, values, strict=True)
+        case ValueType.ZSET:
+            for members, scores in SortedSet(collection).chunks(lo, hi):
+                yield from zip([repr(each).removesuffix(".0").encode() for each in scores], members, strict=True)
+        case ValueType.STREAM:
+            for entries in EntryStream(collection).chunks(lo, hi):
+                for entry_id, fields in entries:
+                    yield b"%d-%d" % divmod(int.from_bytes(entry_id), 1 << 64), b" ".join(fields)
+        case ValueType.SET:
+            yield from _numbered((members for members, _ in FieldMap(collection).chunks(lo, hi)), lo)
+        case _:
+            yield from _numbered(ElementList(collection).chunks(lo, hi), lo)
+
+
+def _numbered(chunks: Iterator[list[bytes]], first: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yields each element of `chunks` after its position in decimal digits, counting from `first`."""
+    return ((b"%d" % at, each) for at, each in enumerate((each for chunk in chunks for each in chunk), first))
