@@ -102,16 +102,18 @@ class _SettingFormat:
         if self.unit == "switch":
             return ["off", "on"].index(text)
         if self.unit == "ms":
-            # A bare 3600 would be taken for milliseconds.
-            return parse_duration(f"{text}s" if text.isdigit() else text, unit="ms")
+            return parse_duration(text, unit="ms")
         return parse_size(text) if self.unit == "bytes" else int(text.removesuffix(self.unit))
 
     def parse(self, name: str, text: str) -> Any:
         """Converts an operator's text into the value to store for the setting `name`: a bool for a switch, otherwise an
         int.
 
-        Raises: `InvalidRequest` if the text cannot be parsed or is out of range.
+        Raises: `InvalidRequest` if the text cannot be parsed, is out of range, or is a duration without a unit.
         """
+        if self.unit == "ms" and text != "0" and text.strip().replace(".", "").isdigit():
+            message = f"{name} needs a unit: write {text.strip()}s for seconds, or use ms, m, h or d"
+            raise InvalidRequest(message, metadata={"field": "value"})
         with suppress(ValueError):
             number = self.to_number(text)
             if self.minimum <= number <= self.maximum:
@@ -175,8 +177,8 @@ def parse_replica_count(text: str) -> int:
 
 
 def value_as_text(name: str, value: str) -> str:
-    """Returns a valid value of the setting `name` in its normal form, with the unit. For a duration, `20` becomes
-    `20s`.
+    """Returns a valid value of the setting `name` in its normal form, with the unit. For a duration, `120s` becomes
+    `2m`.
     """
     setting = SETTINGS[name]
     return setting.format(setting.to_number(value))

@@ -86,6 +86,8 @@ def _given_options(ctx: click.Context) -> list[str]:
         source = ctx.get_parameter_source(parameter.name or "")
         if source is click.core.ParameterSource.COMMANDLINE:
             value = ctx.params[parameter.name or ""]
+            if parameter.name == "timeout":
+                value = f"{value:f}s"
             given += [parameter.opts[0]] if value is True else [parameter.opts[0], str(value)]
     return given
 

@@ -33,6 +33,7 @@ _DURATIONS_US: Mapping[str, int] = {
     "s": 1_000_000,
     "m": 60_000_000,
     "h": 3_600_000_000,
+    "d": 86_400_000_000,
 }
 # ASCII digits only: `\d` would also take digits of other scripts.
 _QUANTITY = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,6})?)\s*([A-Za-z]*)")

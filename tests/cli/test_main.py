@@ -4,7 +4,6 @@ import json
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,24 +16,11 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.errors import error_classes
 from raftcache.version import BUILD, VERSION
+from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
 
 TOP = Path(__file__).parents[2]
-
-
-def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """All commands and groups with what one types to get there."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        assert command is not None, name
-        yield (*path, name), command
-        if isinstance(command, click.Group):
-            yield from commands(command, (*path, name))
-
-
-ALL = dict(commands(main))
 
 
 def test_the_list_of_commands_says_what_their_own_help_says() -> None:

@@ -183,7 +183,7 @@ def test_a_client_can_be_made_from_the_environment() -> None:
     """Endpoints, timeout, transport and TLS can come from environment variables."""
     environ = {
         "RAFTCACHE_ENDPOINTS": "a:1,b:2",
-        "RAFTCACHE_TIMEOUT": "1.5",
+        "RAFTCACHE_TIMEOUT": "1500ms",
         "RAFTCACHE_TRANSPORT": "grpcio",
         "RAFTCACHE_CA": "ca.pem",
         "RAFTCACHE_CERT": "me.pem",

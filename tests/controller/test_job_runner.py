@@ -418,5 +418,5 @@ def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
 def test_a_changed_setting_is_confirmed_with_its_unit() -> None:
     """The confirmation of a changed setting shows the value with its unit."""
     nodes = cluster()
-    changed = nodes[ASKED].administration.change_setting("heal.after", "20")
+    changed = nodes[ASKED].administration.change_setting("heal.after", "20000ms")
     assert "heal.after is 20s in the whole cluster" == administer(nodes, changed).description

@@ -126,7 +126,7 @@ def test_command_with_a_wrong_certificate_ends_with_code_8(
             "--endpoints",
             cluster.endpoints,
             "--timeout",
-            "5",
+            "5s",
             "--tls-ca",
             str(authority / "ca.crt"),
             *certificate,

@@ -370,7 +370,7 @@ class Cluster:
 
     async def command(self, *words: str) -> AsyncGenerator[str]:
         """Runs `raftcache`, and yields its lines as they come. Raises: `RuntimeError` if it fails."""
-        target = f"--endpoints={','.join(node.address for node in self.nodes)}", f"--timeout={OPERATION_SECONDS}"
+        target = f"--endpoints={','.join(node.address for node in self.nodes)}", f"--timeout={OPERATION_SECONDS}s"
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "raftcache.cli", *words, *target),
             stdout=asyncio.subprocess.DEVNULL,

@@ -29,7 +29,7 @@ def token() -> None:
 def _lifetime_ms(text: str) -> int:
     """Parses how long a token is valid into milliseconds. Raises: `BadParameter` unless it has a unit, and is above 0."""
     lifetime_ms = round(parse_seconds(text) * 1000)
-    if not lifetime_ms or not text[-1].isalpha():
+    if not lifetime_ms:
         raise click.BadParameter(f"{text!r} is not a duration; write 30m, 12h or 90d")
     return lifetime_ms
 

@@ -51,8 +51,9 @@ def grant(key: str, ttl: float, target: Target, output: str) -> None:
     # In `etcdctl lease grant 60` the number is the TTL. Taken for a key, it would give a lease that ends too early.
     source = click.get_current_context().get_parameter_source("ttl")
     if source is click.core.ParameterSource.DEFAULT and re.fullmatch(r"\d+(ms|[smhd])?", key):
+        meant = f"{key}s" if key.isdigit() else key
         raise click.UsageError(
-            f"{key} looks like a TTL: write `lease grant KEY --ttl {key}`. If it is the key, add --ttl"
+            f"{key} looks like a TTL: write `lease grant KEY --ttl {meant}`. If it is the key, add --ttl"
         )
     with translate_errors(writes=True), open_client(target) as client:
         number = client.grant_lease(key, ttl)

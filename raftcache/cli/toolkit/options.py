@@ -3,7 +3,8 @@
 Rules of this file:
 - An option that selects the cluster has an environment variable: `RAFTCACHE_` and words with single underscores, the
   same that `Client.from_env` reads. Variables with a double underscore are a node's settings (see `config.load`).
-- A duration is a number with a unit, such as `500ms`, `10s` or `2m`. A bare number means seconds.
+- A duration is a number with a unit, such as `500ms`, `10s` or `2m`. A bare number is refused, because other
+  stores take it for seconds in one command and for milliseconds in the next.
 """
 
 import base64
@@ -41,14 +42,22 @@ FILE_BYTES_MAX = 32 << 20
 (`limits.batch_bytes_max`).
 """
 DURATION_SECONDS_MAX = 24 * 3600.0
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "": 1.0}
+_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
 
 
 def parse_seconds(text: str) -> float:
-    """Returns a duration such as `500ms` or `7d` in seconds, or 0 if `text` is not a duration."""
+    """Returns a duration such as `500ms` or `7d` in seconds, or 0 if `text` is not a duration.
+
+    Raises: `BadParameter` for a number above 0 without a unit.
+    """
     match = _DURATION.fullmatch(text.strip())
-    return float(match[1]) * _UNITS[match[2]] if match else 0.0
+    if match is None or not float(match[1]):
+        return 0.0
+    number, unit = match.groups()
+    if not unit:
+        raise click.BadParameter(f"{text!r} needs a unit: write {number}s for seconds, or use ms, m, h or d")
+    return float(number) * _UNITS[unit]
 
 
 def duration(value: str | float) -> float:
@@ -140,7 +149,8 @@ def connection_options(function: Decorated) -> Decorated:
             metavar="DURATION",
             default=TIMEOUT,
             show_default=True,
-            help="Time for the whole command, retries included.  [env: RAFTCACHE_TIMEOUT]",
+            show_envvar=True,  # An error then names the variable, too.
+            help="Time for the whole command, retries included.",
         ),
         click.option(
             "--user",

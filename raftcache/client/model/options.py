@@ -1,7 +1,7 @@
 """The parameters of a client: where the cluster is, and how the client behaves. They are checked when the client is
 created.
 
-`from_env` reads these environment variables: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (seconds), RAFTCACHE_TRANSPORT,
+`from_env` reads these environment variables: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (`5s`), RAFTCACHE_TRANSPORT,
 RAFTCACHE_NAMESPACE, RAFTCACHE_CACHE_PREFIX, and RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
 The constructor too reads RAFTCACHE_ALLOW_PLAINTEXT and the variables of `credentials`, unless it gets a secret.
 """
@@ -245,6 +245,17 @@ def environment_allows_plaintext(environ: Mapping[str, str]) -> bool:
     return parse_flag("RAFTCACHE_ALLOW_PLAINTEXT", environ.get("RAFTCACHE_ALLOW_PLAINTEXT") or "false")
 
 
+def _parse_timeout(text: str) -> float:
+    """Returns a duration such as `500ms` or `5s` in seconds. A bare number counts in seconds, as all timeouts of the
+    Python client do. Raises: `ValueError`.
+    """
+    if not text[-1].isalpha():
+        return float(text)
+    from raftcache.config.quantities import parse_duration
+
+    return parse_duration(text, unit="us") / 1e6
+
+
 def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     """Returns the keyword arguments of a client from the RAFTCACHE_* environment variables. Raises: `ConfigError`."""
     endpoints = environ.get("RAFTCACHE_ENDPOINTS", "")
@@ -252,9 +263,9 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
         raise ConfigError("RAFTCACHE_ENDPOINTS is not set; it names the nodes, as in 'host:7400,host:7400'")
     timeout_text = environ.get("RAFTCACHE_TIMEOUT") or str(DEFAULT_TIMEOUT_SECONDS)
     try:
-        timeout = float(timeout_text)
+        timeout = _parse_timeout(timeout_text)
     except ValueError as error:
-        raise ConfigError(f"RAFTCACHE_TIMEOUT must be a number of seconds, not {timeout_text!r}") from error
+        raise ConfigError(f"RAFTCACHE_TIMEOUT must be a duration such as 500ms or 5s, not {timeout_text!r}") from error
     ca, cert, key = (environ.get(f"RAFTCACHE_{name}") or None for name in ("CA", "CERT", "KEY"))
     addresses, url = split_endpoints(endpoints)
     credentials = complete_credentials(url.credentials, addresses, environ)

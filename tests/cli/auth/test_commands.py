@@ -86,7 +86,7 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
         ("user add ada --generate-password --endpoints 192.0.2.1:7400", "unencrypted"),
         ("token create ada --endpoints 192.0.2.1:7400", "unencrypted"),
         ("init n1:7401 --admin ada --password-stdin --endpoints 192.0.2.1:7400", "unencrypted"),
-        ("token create ada --expires 30", "90d"),
+        ("token create ada --expires 30", "needs a unit"),
         ("get key --password secret", "process list"),
         ("put key value --token secret", "process list"),
         ("user list --user ada", "no password is given"),

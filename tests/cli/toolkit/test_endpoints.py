@@ -81,5 +81,5 @@ def test_a_wait_leaves_a_node_that_is_cut_off_meanwhile(
     monkeypatch.setattr(admin_module, "ENDPOINT_CHOICE_SECONDS", 0.0, raising=False)
     cut_off.clusters, cut_off.error = [small_cluster(), small_cluster(), view_of_a_minority("n1")], None
     cut_off.job, admin.job = admin_pb2.Job(id=7, state="running"), admin_pb2.Job(id=7, state="done")
-    result = run("jobs", "show", "7", "--wait", "--timeout", "5", "--endpoints", f"{cut_off.address},{admin.address}")
+    result = run("jobs", "show", "7", "--wait", "--timeout", "5s", "--endpoints", f"{cut_off.address},{admin.address}")
     assert ExitCode.OK == result.exit_code, result.output

@@ -18,10 +18,10 @@ from tests.framework.cli.shell import Run
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds"), [("500ms", 0.5), ("10s", 10.0), ("2m", 120.0), ("1.5", 1.5), ("1h", 3600.0)]
+    ("text", "seconds"), [("500ms", 0.5), ("10s", 10.0), ("2m", 120.0), ("1.5s", 1.5), ("1h", 3600.0)]
 )
-def test_a_duration_has_a_unit_or_is_seconds(text: str, seconds: float) -> None:
-    """A duration is a number with a unit, as in `--timeout 500ms`, or a number of seconds."""
+def test_a_duration_has_a_unit(text: str, seconds: float) -> None:
+    """A duration is a number with a unit, as in `--timeout 500ms`."""
     assert seconds == duration(text)
 
 
@@ -127,7 +127,7 @@ def test_a_value_that_begins_with_a_dash_is_explained(run: Run) -> None:
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("lease grant 60", "KEY --ttl 60"),
+        ("lease grant 60", "KEY --ttl 60s"),
         ("del --prefix a", "del-range --prefix"),
         ("get a --prefix", "scan PREFIX"),
         ("lock a ls -d", "-- before the program"),

@@ -13,7 +13,7 @@ def operate(cluster: Cluster, *words: str, install: Callable[[Node], None] = lam
     stopped, passed to `install`, and started.
     """
     first = next(node for node in cluster.nodes if node.running)
-    command = [sys.executable, "-m", "raftcache.cli", *words, "--endpoints", first.address, "--timeout", "180"]
+    command = [sys.executable, "-m", "raftcache.cli", *words, "--endpoints", first.address, "--timeout", "180s"]
     said, waiting = "", {node.name: node for node in cluster.nodes}
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:

@@ -1,0 +1,49 @@
+"""Every duration that a user gives to a command needs its unit."""
+
+import re
+
+import click
+import pytest
+
+from raftcache.catalog.settings import DEFAULTS, SETTINGS, with_changed_setting
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.errors import InvalidRequest
+from tests.framework.cli.command_tree import ALL
+from tests.framework.cli.fake_admin import FakeAdmin
+from tests.framework.cli.shell import Run
+
+DURATION_NAME = re.compile(r"duration|ttl|timeout|interval|wait|since|every|expires|after|delay|seconds|\bage\b")
+
+
+def test_no_option_takes_a_duration_without_a_unit(run: Run) -> None:
+    """Options are found by their names and placeholders, so a new one with a parser of its own is checked, too."""
+    options = [
+        (*path, option.opts[-1])
+        for path, command in ALL.items()
+        for option in command.params
+        if isinstance(option, click.Option) and not option.is_flag
+        if DURATION_NAME.search(f"{option.opts} {option.metavar}".lower())
+    ]
+    assert {("put", "--ttl"), ("get", "--touch"), ("login", "--expires"), ("lock", "--wait")} < set(options)
+    assert [] == [words for words in options if "needs a unit: write 30s" not in run(*words, "30").stderr]
+
+
+@pytest.mark.parametrize("line", ["touch k 30", "backup expect 30", "txn"])
+def test_no_argument_takes_a_duration_without_a_unit(line: str, run: Run) -> None:
+    """The rule also holds for positional arguments, and for a TTL in a transaction."""
+    transaction = '{"then": [{"put": {"key": "k", "value": "v", "ttl": 30}}]}'
+    result = run(*line.split(), "--endpoints", "127.0.0.1:9", input=transaction)
+    assert (ExitCode.USAGE, True) == (result.exit_code, "needs a unit" in result.stderr)
+
+
+@pytest.mark.parametrize("name", [name for name, setting in SETTINGS.items() if setting.field.endswith("_ms")])
+@pytest.mark.parametrize("value", ["2", "2000", "2000.0", "2000 "])
+def test_no_cluster_setting_takes_a_duration_without_a_unit(name: str, value: str) -> None:
+    """The number is refused although it would be in range as seconds or as milliseconds."""
+    with pytest.raises(InvalidRequest, match="needs a unit"):
+        with_changed_setting(DEFAULTS, name=name, value=value)
+
+
+def test_the_shell_passes_its_timeout_on_with_a_unit(run: Run, admin: FakeAdmin) -> None:
+    """The shell repeats its own options for each command, which must accept them."""
+    assert ExitCode.OK == run("shell", "--endpoints", admin.address, "--timeout", "1m", input="status\n").exit_code
