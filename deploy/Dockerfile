@@ -10,7 +10,8 @@ ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY requirements /source/requirements
 RUN python -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r /source/requirements/dev.txt \
     && python -m venv /opt/raftcache && /opt/raftcache/bin/pip install --require-hashes -r /source/requirements/server.txt
-COPY pyproject.toml README.md LICENSE /source/
+COPY pyproject.toml README.md CHANGELOG.md LICENSE /source/
+COPY docs /source/docs
 COPY deploy/compiled_build.py deploy/spell_out.py /source/deploy/
 COPY raftcache /source/raftcache
 WORKDIR /source

@@ -161,7 +161,7 @@ def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) ->
     setting = SETTINGS.get(name)
     if setting is None:
         raise InvalidRequest(
-            f"there is no setting {name!r}; there are: {', '.join(SETTINGS)} (CHANGELOG.md lists those that were renamed)",
+            f"there is no setting {name!r}; there are: {', '.join(SETTINGS)} (`raftcache help changelog` lists those that were renamed)",
             metadata={"field": "name"},
         )
     parsed: Any = parse_replica_count(value) if name == "replicas" else setting.parse(name, value)

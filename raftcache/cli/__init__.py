@@ -4,6 +4,7 @@
 - `shell`: `raftcache shell`, which runs many commands in one process.
 - `login`: `raftcache login`, `logout` and `profile`, which save clusters with credentials.
 - `__main__`: makes `python -m raftcache.cli` work.
+- `help`: `raftcache help` with the documentation, `version` and `completion`.
 - `data`: commands on keys, such as `get`, `put`, `scan`, `watch` and `lock`.
 - `transfer`: `export`, `import`, and the conversion of a namespace.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
@@ -13,6 +14,7 @@
 - `doctor`: health checks and support bundles.
 - `server`: commands that run or inspect one node, such as `serve` and `verify`.
 - `dev`: a development cluster on this machine.
+- `terminal`: colour, line width and redrawing.
 - `toolkit`: what all commands share: options, connections, output and exit codes.
 
 Rules of this package:
@@ -39,8 +41,6 @@ except ModuleNotFoundError as error:
         raise
     # A client-only install has the entry point but not click. The message names no package index: users who followed it
     # would install whatever somebody has registered there under our name.
-    sys.exit(
-        "raftcache: the command needs click; pip install '.[cli]' in a clone of raftcache installs all that it needs"
-    )
+    sys.exit("raftcache: the command needs click; install the same wheel or source again with the extra [cli]")
 
 __all__ = ["main"]

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
+from raftcache.cli.terminal import colour_choice
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
@@ -93,6 +94,11 @@ COMMANDS: CommandIndex = {
         "log": ("raftcache.cli.server.wal:log", "Read the write-ahead log in a data directory."),
         "certs": ("raftcache.cli.server.certs:certs", "Create certificates for TLS."),
     },
+    "Help": {
+        "help": ("raftcache.cli.help.commands:help_", "Explain a command, or show a page of the documentation."),
+        "version": ("raftcache.cli.help.commands:version", "Show the release and build of this program."),
+        "completion": ("raftcache.cli.help.commands:completion", "Print the completion script for bash, zsh or fish."),
+    },
 }
 """All subcommands, by heading of the help and by name. Each has the `module:attribute` that defines it, and its short
 help.
@@ -119,6 +125,7 @@ SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("start", "run", "server"), "serve"),
     **dict.fromkeys(("stop", "kill", "ps", "logs"), "dev"),
     **dict.fromkeys(("cli", "repl", "console", "interactive"), "shell"),
+    **dict.fromkeys(("man", "doc", "docs"), "help"),
 }
 """The command to suggest for a name that other stores use. A suggestion by spelling would offer `get` to somebody who
 types `set`.
@@ -220,7 +227,11 @@ class RootGroup(click.Group):
                 shared, rest = [*shared, rest[:end]], rest[end:]
             elif command := command.get_command(ctx, rest[0]):
                 path.append(rest.pop(0))
-        if command is not None and all(parameter.name != "namespace" for parameter in command.params):
+        if path and path[0] in COMMANDS["Help"]:
+            # A shell passes its options to every command, also to those that use no cluster.
+            own = {name for parameter in (command.params if command else ()) for name in parameter.opts}
+            shared = [option for option in shared if option[0].partition("=")[0] in own]
+        elif command is not None and all(parameter.name != "namespace" for parameter in command.params):
             # A shell in a namespace also runs commands that have no keys.
             shared = [option for option in shared if not option[0].startswith("--namespace")]
         return [*path, *(word for option in shared for word in option), *rest] if path else rest
@@ -229,6 +240,7 @@ class RootGroup(click.Group):
         """Runs the subcommand, and turns its errors, a missing optional package and Ctrl-C into a message and an exit
         code.
         """
+        ctx.color = colour_choice()
         try:
             return super().invoke(ctx)
         except CliError as failure:
@@ -247,7 +259,7 @@ class RootGroup(click.Group):
                 extra = "redis" if error.name.partition(".")[0] == "redis" else "server"
                 CliError(
                     f"this command needs {error.name}, which is not installed",
-                    hint=f"pip install '.[{extra}]' in a clone of raftcache installs it",
+                    hint=f"install the same wheel or source again with the extra [{extra}]; see `raftcache help install`",
                 ).show()
             ctx.exit(ExitCode.FAILURE)
         except KeyboardInterrupt:
@@ -279,6 +291,7 @@ def main() -> None:
     raftcache put greeting hello     in another terminal: finds that cluster by itself
     raftcache get greeting
     raftcache status
+    raftcache help topics            the pages of the documentation
 
     Every command has examples: raftcache COMMAND --help. Exit codes: 0 done, 1 failed, 2 wrong command line, 3 not found,
     4 unavailable, 5 unhealthy, 6 a condition did not hold, 7 outcome unknown, 8 not allowed, 130 interrupted.

@@ -1,8 +1,8 @@
 """`raftcache shell`: runs many commands in one process, typed or from a file.
 
 Rules of this file:
-- A line is what would follow `raftcache` on a command line, with shell quoting. The only built-in words are `exit`,
-  `quit` and `help`.
+- A line is what would follow `raftcache` on a command line, with shell quoting. The only built-in words are `exit`
+  and `quit`.
 - A failed command does not end the shell. Ctrl-C clears the line or interrupts the running command; Ctrl-D ends the
   shell.
 - Commands do not read the shell's standard input, because the next commands come from there.
@@ -105,8 +105,6 @@ def _run_line(line: str, options: list[str]) -> int:
         del words[0]
     if not words or words[0].startswith("#"):
         return ExitCode.OK
-    if words == ["help"]:
-        words = ["--help"]
     # `raftcache dev` installs its own signal handlers.
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     try:

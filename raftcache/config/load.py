@@ -47,10 +47,10 @@ depends. They are raised automatically, so that an operator can allow larger val
 Value = str | int | float | bool
 
 
-_SEE_CHANGES = "(CHANGELOG.md lists the settings that were renamed or removed)"
+_SEE_CHANGES = "(`raftcache help changelog` lists the settings that were renamed or removed)"
 _USERS_ARE_NO_SETTINGS = (
     "the commands `raftcache user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
-    "it on (docs/operating/access-control.md)"
+    "it on (see `raftcache help access-control`)"
 )
 
 

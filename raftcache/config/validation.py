@@ -343,7 +343,7 @@ def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
                 path,
                 f"{exposed}, and anybody on the network could use the port; set auth.required = true for users and "
                 f"passwords, or tls.{client_auth_setting(port.name)} = required (with tls.client_ca), or tls.insecure = true "
-                "(docs/operating/ports.md)",
+                "(see `raftcache help ports`)",
             )
         elif auth.bootstrap_token_file and port.name == "client":
             yield ConfigViolation(

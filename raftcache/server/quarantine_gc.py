@@ -35,7 +35,7 @@ class QuarantineGc:
         node that had to start over.
         """
         return [
-            f"{path} keeps the data of an earlier node (docs/operating/data-directories.md)"
+            f"{path} keeps the data of an earlier node (see `raftcache help data-directories`)"
             for path in self._quarantined
         ]
 

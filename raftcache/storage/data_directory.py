@@ -478,7 +478,7 @@ def _check_data_format(path: str, found: int) -> None:
             "An older release wrote it, and nothing in it was changed. To keep the data, start the cluster with the older "
             "release and run `raftcache backup save DIRECTORY`. Then start this release on empty data directories, and run "
             "`raftcache init --for-restore --peers ADDRESSES` and `raftcache backup restore DIRECTORY` "
-            "(docs/operating/upgrade.md). If you do not need the data, start the node on an empty directory."
+            "(see `raftcache help upgrade`). If you do not need the data, start the node on an empty directory."
         )
     raise UnsupportedVersion(
         f"the data directory {path} has format {found}, and this release reads format {DATA_FORMAT}. {advice}",

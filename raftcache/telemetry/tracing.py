@@ -194,7 +194,7 @@ def _require(module: str, *, kind: str, extra: str) -> ModuleType:
     except ImportError as error:
         raise ConfigError(
             f'telemetry.tracing = "{kind}" needs packages that are not installed ({error}): '
-            f"pip install '.[{extra}]' in a clone of raftcache",
+            f"install the same wheel or source again with the extras [{extra}]; see `raftcache help install`",
             metadata={"path": "telemetry.tracing"},
         ) from error
 

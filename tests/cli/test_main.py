@@ -49,7 +49,7 @@ def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run)
 def test_every_command_with_output_supports_json(path: tuple[str, ...]) -> None:
     """The exceptions are commands whose output has its own format, or is only an exit code."""
     options = {option for parameter in ALL[path].params for option in parameter.opts}
-    assert path in (("serve",), ("export",), ("config", "sample")) or "--output" in options
+    assert path in (("serve",), ("export",), ("help",), ("completion",), ("config", "sample")) or "--output" in options
 
 
 def test_help_imports_neither_grpc_nor_the_server() -> None:
@@ -69,6 +69,8 @@ def test_help_imports_neither_grpc_nor_the_server() -> None:
 def test_the_version_is_the_release(run: Run) -> None:
     """`raftcache --version` prints the release and the build on one line."""
     assert f"raftcache, version {VERSION} ({BUILD})" == run("--version").output.strip()
+    assert run("--version").output == run("version").output
+    assert VERSION == json.loads(run("-o", "json", "version").stdout)["version"]
 
 
 def test_a_misspelt_command_is_named_with_the_near_one(run: Run) -> None:

@@ -87,7 +87,7 @@ def test_the_clients_environment_is_not_looked_at() -> None:
 def test_an_unknown_name_is_refused_with_the_nearest_known_one(write: Write, text: str, expected: str) -> None:
     """A misspelt limit must not silently stay at its default."""
     path = write(text)
-    assert expected.format(path=path) == refusal(path=path).partition(" (CHANGELOG.md")[0]
+    assert expected.format(path=path) == refusal(path=path).partition(" (`raftcache help changelog`")[0]
 
 
 @pytest.mark.parametrize("name", ["map_bytes", "commit_bytes_max", "commit_commands_max", "commit_interval_ms"])
@@ -95,7 +95,7 @@ def test_a_removed_setting_is_not_taken_for_a_misspelt_one(name: str) -> None:
     """Nobody is advised to give the value of a removed setting to an unrelated one, such as the memtable's size."""
     message = refusal(flags={f"storage.{name}": "1"})
     assert "did you mean" not in message
-    assert "CHANGELOG.md" in message
+    assert "raftcache help changelog" in message
 
 
 @pytest.mark.parametrize("path", ["auth.enabled", "auth.password", "auth.users", "redis.requirepass"])
@@ -186,7 +186,7 @@ def test_a_setting_of_an_older_release_points_to_the_changelog(tmp_path: Path, t
     """The most similar name may be an unrelated setting, so the error also says where the new name is."""
     path = tmp_path / "raftcache.toml"
     path.write_text(text)
-    with pytest.raises(ConfigError, match=r"CHANGELOG\.md lists"):
+    with pytest.raises(ConfigError, match="help changelog` lists"):
         load(path=path)
 
 

@@ -179,5 +179,5 @@ def test_a_missing_extra_is_named_with_the_command_that_installs_it(monkeypatch:
 
     monkeypatch.setattr(builtins, "__import__", refuse)
     monkeypatch.setattr("importlib.import_module", refuse)
-    with pytest.raises(ConfigError, match=r"pip install '\.\[server,otlp\]' in a clone"):
+    with pytest.raises(ConfigError, match=r"with the extras \[server,otlp\]"):
         make_tracer("otlp", sample_ratio=1.0, otlp_endpoint="http://127.0.0.1:4317")

@@ -353,7 +353,7 @@ def _translate_archive_errors() -> Iterator[None]:
     try:
         yield
     except ArchiveError as error:
-        raise CliError(str(error), hint="docs/operating/backup.md says what a location needs") from error
+        raise CliError(str(error), hint="`raftcache help backup` says what a location needs") from error
     except Corruption as error:
         raise CliError(f"the backup is damaged: {error.message}", hint="use another backup") from error
 

@@ -38,9 +38,9 @@ def _parse_event_name(text: str) -> str:
     """
     if text not in JOURNALED_EVENTS:
         near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
-        hint = f"did you mean {' or '.join(near)}?" if near else "see docs/operating/metrics-and-events.md"
+        hint = f"did you mean {' or '.join(near)}?" if near else "see `raftcache help metrics-and-events`"
         raise click.BadParameter(
-            f"the cluster keeps no event {text!r}; {hint} (CHANGELOG.md lists those that were renamed)"
+            f"the cluster keeps no event {text!r}; {hint} (`raftcache help changelog` lists those that were renamed)"
         )
     return text
 

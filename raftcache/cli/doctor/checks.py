@@ -138,7 +138,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
     if free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
         yield CheckResult(
-            "disk", FAILURE if free < floor else WARNING, text, "free some space: docs/operating/disk-full.md"
+            "disk", FAILURE if free < floor else WARNING, text, "free some space; see `raftcache help disk-full`"
         )
     if why := UNFIT_FILE_SYSTEMS.get(facts.file_system):
         text = f"the data is on {facts.file_system}, {why}"
@@ -147,7 +147,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
         hangs = facts.sync_ms > facts.settings["raft.tick_ms"] * facts.settings["raft.election_timeout_ticks"]
         text = f"a durable write takes {facts.sync_ms:.0f} ms"
         yield CheckResult(
-            "disk", FAILURE if hangs else WARNING, text, "use a dedicated SSD: docs/operating/slow-disk.md"
+            "disk", FAILURE if hangs else WARNING, text, "use a dedicated SSD; see `raftcache help slow-disk`"
         )
 
 
@@ -173,17 +173,17 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
-        yield CheckResult("certificates", verdict, notice, "renew it: docs/operating/certificates.md")
+        yield CheckResult("certificates", verdict, notice, "renew it; see `raftcache help certificates`")
     if settings["tls.insecure"]:
         text = "tls.insecure is on: the ports may be open to anybody, and data and passwords may be sent in the clear"
-        yield CheckResult("config", WARNING, text, "secure the ports, and turn it off: docs/operating/ports.md")
+        yield CheckResult("config", WARNING, text, "secure the ports, and turn it off; see `raftcache help ports`")
     if not settings["storage.scrub_bytes_per_second"]:
         yield CheckResult(
             "config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second"
         )
     if facts.build != "compiled":
         text = "the interpreted build takes up to three times the CPU time"
-        yield CheckResult("versions", WARNING, text, "install the compiled one: docs/operating/install.md")
+        yield CheckResult("versions", WARNING, text, "install the compiled one; see `raftcache help install`")
 
 
 # --- Nodes side by side -------------------------------------------------------------------------------------------

@@ -102,7 +102,7 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
             "cluster",
             WARNING,
             "the loss of one node makes a shard unavailable",
-            "use three hosts or more, and a replica count of at least 3: docs/operating/replica-count.md",
+            "use three hosts or more, and a replica count of at least 3; see `raftcache help replica-count`",
         )
     else:
         yield CheckResult(
@@ -162,7 +162,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
     try:
         facts = FactsCollector(config, clock, memory, CertificateReloader(config.tls, clock)).collect_before_start()
     except ConfigError as error:
-        return [CheckResult("certificates", FAILURE, error.message, "see docs/operating/certificates.md"), *found]
+        return [CheckResult("certificates", FAILURE, error.message, "see `raftcache help certificates`"), *found]
     except OSError as error:
         text = f"{config.node.data_dir} cannot be written: {error.strerror}"
         return [CheckResult("disk", FAILURE, text, "create node.data_dir, and give it to the node's user"), *found]

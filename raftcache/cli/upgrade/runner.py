@@ -62,8 +62,8 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
                 f"{node.name} runs {node.version}, and release {VERSION} cannot read its data directory: "
                 "this cluster cannot be upgraded node by node",
                 code=ExitCode.PRECONDITION,
-                hint="save it with `raftcache backup save DIRECTORY`, and restore that into a new cluster: "
-                "docs/operating/upgrade.md#when-the-format-has-changed",
+                hint="save it with `raftcache backup save DIRECTORY`, and restore that into a new cluster; see "
+                "`raftcache help upgrade`",
             )
     release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_release_order)
     if not re.fullmatch(r"\d+\.\d+\.\d+[\w.+-]{0,32}", release):

@@ -48,7 +48,7 @@ def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> N
     for module in ("redis_import", "redis_source"):
         monkeypatch.delitem(sys.modules, f"raftcache.cli.transfer.{module}", raising=False)
     result = CliRunner().invoke(main, ["import", "redis://localhost", "--endpoints", "127.0.0.1:1"])
-    assert (ExitCode.FAILURE, True) == (result.exit_code, "pip install '.[redis]'" in result.output)
+    assert (ExitCode.FAILURE, True) == (result.exit_code, "the extra [redis]" in result.output)
 
 
 def received_by(listener: socket.socket) -> bytes:

@@ -147,5 +147,5 @@ def test_a_problem_dates_from_its_latest_beginning() -> None:
     found = {each.code: each for each in cluster_info(node.engine.metadata, {node.node: response}).findings}
     assert began_ms == found["memory_full"].since_ms
     assert began_ms < found["quorum_lost"].since_ms <= began_ms + 4000
-    assert "quorum-lost.md" in found["quorum_lost"].advice
+    assert "raftcache help quorum-lost" in found["quorum_lost"].advice
     assert found["node_notice"].text.endswith("<hidden> is odd")

@@ -1,0 +1,144 @@
+"""Colour, line width and redrawing, for the reports that people read on a terminal.
+
+Rules of this file:
+- Text is always styled. `click.echo` removes the styles unless it writes to a terminal, or as `colour_choice` says.
+- Colour only stresses what the words already say.
+"""
+
+import os
+import re
+import sys
+import textwrap
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import zip_longest
+
+import click
+
+WIDTH = 100
+"""The columns that a report may use in a pipe or a file."""
+WIDTH_MIN = 60
+"""The columns that a report uses even on a narrower terminal."""
+_COMMAND = re.compile(r"`[^`]*`")
+_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
+
+
+def colour_choice() -> bool | None:
+    """Returns whether the environment asks for colour (FORCE_COLOR) or forbids it (NO_COLOR, TERM=dumb). None means
+    that only a terminal gets colour.
+    """
+    if os.environ.get("NO_COLOR"):
+        return False
+    if os.environ.get("FORCE_COLOR", "") not in ("", "0"):
+        return True
+    return False if os.environ.get("TERM") == "dumb" else None
+
+
+def green(text: str) -> str:
+    """Styles text that says that all is well."""
+    return click.style(text, fg="green")
+
+
+def yellow(text: str) -> str:
+    """Styles text that warns."""
+    return click.style(text, fg="yellow")
+
+
+def red(text: str) -> str:
+    """Styles text that reports a failure."""
+    return click.style(text, fg="red", bold=True)
+
+
+def terminal_size() -> os.terminal_size | None:
+    """Returns the size of the terminal on standard output, or None if there is none or it does not tell its size."""
+    with suppress(AttributeError, OSError, ValueError):
+        if all(size := os.get_terminal_size(sys.stdout.fileno())):
+            return size
+    return None
+
+
+def output_width() -> int:
+    """Returns the columns that a report may use: those of the terminal, or 100 in a pipe or a file."""
+    size = terminal_size()
+    return max(size.columns, WIDTH_MIN) if size else WIDTH
+
+
+def visible_length(text: str) -> int:
+    """Returns the number of characters in `text` without those of its styles."""
+    return len(click.unstyle(text))
+
+
+def wrap(text: str, *, prefix: str = "") -> str:
+    """Returns unstyled `text` in lines that fit the output. The first line begins with `prefix`, which may be styled,
+    and the others are indented as far. A command in backticks stays on one line if it fits.
+    """
+    indent = visible_length(prefix)
+    return prefix + f"\n{' ' * indent}".join(_break_lines(text, max(output_width() - indent, WIDTH_MIN // 3)))
+
+
+def _break_lines(text: str, width: int) -> list[str]:
+    """Breaks unstyled text into lines of at most `width` characters, if possible at spaces outside backticks."""
+    joined = _COMMAND.sub(lambda span: span[0].replace(" ", _NO_BREAK_SPACE) if len(span[0]) < width else span[0], text)
+    return [line.replace(_NO_BREAK_SPACE, " ") for line in textwrap.wrap(joined, width, break_on_hyphens=False)]
+
+
+def fitted_table(
+    headings: Sequence[str],
+    rows: Sequence[Sequence[object]],
+    *,
+    right: Sequence[str] = (),
+    optional: Sequence[str] = (),
+) -> str:
+    """Returns a table that fits the output. Its cells may be styled, and a column of empty cells is left out.
+
+    The columns that `right` names are aligned to the right. While the table is too wide, those that `optional` names are
+    left out, in that order. After that, the widest cells continue on further lines.
+    """
+    records = [dict(zip(headings, map(str, row), strict=True)) for row in rows]
+    widths = {
+        heading: max(len(heading), *(visible_length(record[heading]) for record in records))
+        for heading in headings
+        if any(record[heading] for record in records)
+    }
+    spare, width = list(optional), output_width()
+    while sum(widths.values()) + 2 * (len(widths) - 1) > width:
+        if spare:
+            widths.pop(spare.pop(0), None)
+        else:
+            widths[max(widths, key=widths.__getitem__)] -= 1
+    titles = {heading: click.style(heading, bold=True) for heading in widths}
+    return "\n".join(_row_text(record, widths, right) for record in (titles, *records))
+
+
+def _row_text(cells: dict[str, str], widths: dict[str, int], right: Sequence[str]) -> str:
+    """Returns one row of a table, given its cells and the columns' widths by heading. `right` names the columns that
+    are aligned to the right. A cell that is too wide takes several lines, and loses its style.
+    """
+    columns = [
+        [cells[name]] if visible_length(cells[name]) <= width else _break_lines(click.unstyle(cells[name]), width)
+        for name, width in widths.items()
+    ]
+    lines = []
+    for parts in zip_longest(*columns, fillvalue=""):
+        padded = []
+        for (name, width), part in zip(widths.items(), parts, strict=True):
+            padding = " " * (width - visible_length(part))
+            padded.append(padding + part if name in right else part + padding)
+        lines.append("  ".join(padded).rstrip())
+    return "\n".join(lines)
+
+
+def redraw(text: str) -> None:
+    """Replaces the terminal's content with as many lines of `text` as it has room for. A pipe or a file gets the whole
+    text and an empty line.
+    """
+    size = terminal_size()
+    if size is None or os.environ.get("TERM") == "dumb":
+        click.echo(text + "\n")
+        return
+    lines = (click.unstyle(text) if colour_choice() is False else text).splitlines()
+    if len(lines) >= size.lines:
+        kept = max(1, size.lines - 2)
+        lines[kept:] = [f"({len(lines) - kept} more lines do not fit)"]
+    # ECMA-48: go to the top left, erase each line just before it is written, and erase the rest. Nothing flickers.
+    click.echo("\x1b[H" + "".join(f"\x1b[K{line}\n" for line in lines) + "\x1b[J", nl=False, color=True)
