@@ -20,7 +20,8 @@ WIDTH = 100
 WIDTH_MIN = 60
 """The columns that a report uses even on a narrower terminal."""
 _COMMAND = re.compile(r"`[^`]*`")
-_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
+NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
+"""A space at which no line is broken. It is printed as a plain space."""
 
 
 def colour_choice() -> bool | None:
@@ -78,8 +79,8 @@ def wrap(text: str, *, prefix: str = "") -> str:
 
 def _break_lines(text: str, width: int) -> list[str]:
     """Breaks unstyled text into lines of at most `width` characters, if possible at spaces outside backticks."""
-    joined = _COMMAND.sub(lambda span: span[0].replace(" ", _NO_BREAK_SPACE) if len(span[0]) < width else span[0], text)
-    return [line.replace(_NO_BREAK_SPACE, " ") for line in textwrap.wrap(joined, width, break_on_hyphens=False)]
+    joined = _COMMAND.sub(lambda span: span[0].replace(" ", NO_BREAK_SPACE) if len(span[0]) < width else span[0], text)
+    return [line.replace(NO_BREAK_SPACE, " ") for line in textwrap.wrap(joined, width, break_on_hyphens=False)]
 
 
 def fitted_table(
@@ -125,7 +126,7 @@ def _row_text(cells: dict[str, str], widths: dict[str, int], right: Sequence[str
             padding = " " * (width - visible_length(part))
             padded.append(padding + part if name in right else part + padding)
         lines.append("  ".join(padded).rstrip())
-    return "\n".join(lines)
+    return "\n".join(lines).replace(NO_BREAK_SPACE, " ")
 
 
 def redraw(text: str) -> None:

@@ -656,6 +656,8 @@ class Shard(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     CHANGE_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    STATE_BYTES_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard's id; 0 is the catalog, which holds the cluster metadata."""
     leader: _builtins.int
@@ -674,6 +676,10 @@ class Shard(_message.Message):
     """The membership change or split in progress and what it waits for, in words; empty = none."""
     keys: _builtins.int
     """How many keys it holds; unset = unknown."""
+    state_bytes: _builtins.int
+    """The bytes of one replica's state; unset = unknown."""
+    closed: _builtins.bool
+    """Whether a split has replaced it by two new shards. It is deleted after the time of the setting `split.retention`."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotRange]:
         """The slots it owns. A shard that a split is still filling, or has closed, owns none."""
@@ -696,14 +702,21 @@ class Shard(_message.Message):
         replicas: _abc.Iterable[Global___Replica] | None = ...,
         change: _builtins.str = ...,
         keys: _builtins.int | None = ...,
+        state_bytes: _builtins.int | None = ...,
+        closed: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "keys", b"keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "_state_bytes", b"_state_bytes", "keys", b"keys", "state_bytes", b"state_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "applied_index", b"applied_index", "change", b"change", "commit_index", b"commit_index", "failure_tolerance", b"failure_tolerance", "keys", b"keys", "leader", b"leader", "leader_node", b"leader_node", "ranges", b"ranges", "replicas", b"replicas", "shard", b"shard", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "_state_bytes", b"_state_bytes", "applied_index", b"applied_index", "change", b"change", "closed", b"closed", "commit_index", b"commit_index", "failure_tolerance", b"failure_tolerance", "keys", b"keys", "leader", b"leader", "leader_node", b"leader_node", "ranges", b"ranges", "replicas", b"replicas", "shard", b"shard", "state_bytes", b"state_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__keys: _TypeAlias = _typing.Literal["keys"]  # noqa: Y015
     _WhichOneofArgType__keys: _TypeAlias = _typing.Literal["_keys", b"_keys"]  # noqa: Y015
+    _WhichOneofReturnType__state_bytes: _TypeAlias = _typing.Literal["state_bytes"]  # noqa: Y015
+    _WhichOneofArgType__state_bytes: _TypeAlias = _typing.Literal["_state_bytes", b"_state_bytes"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__keys) -> _WhichOneofReturnType__keys | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__state_bytes) -> _WhichOneofReturnType__state_bytes | None: ...
 
 Global___Shard: _TypeAlias = Shard  # noqa: Y015
 

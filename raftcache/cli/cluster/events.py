@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftcache.cli.terminal import output_width, red, terminal_size, visible_length, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
@@ -23,6 +24,8 @@ LATE_MS = 60_000
 arrive out of order.
 """
 SHARDS_SHOWN_MAX = 8
+NAME_CHARS = 18
+"""The width of the column of event names. Most names are shorter."""
 
 
 def _parse_since(text: str) -> int:
@@ -130,11 +133,13 @@ def _print_events(found: "list[admin_pb2.ClusterEvent]", silent: list[str], outp
         write_json("events", {"events": [event_document(event) for event in found], "silent_nodes": silent})
     else:
         for event in found:
-            click.echo(event_text(event))
+            click.echo(event_text(event, fit=terminal_size() is not None))
 
 
-def event_text(event: "admin_pb2.ClusterEvent") -> str:
-    """Formats an event as one line: time, level, node, name and fields, with the reason last."""
+def event_text(event: "admin_pb2.ClusterEvent", *, fit: bool = False) -> str:
+    """Formats an event as one styled line: time, level, node, name and fields, with the reason last. With `fit`, what
+    is too long for the terminal continues on indented lines.
+    """
     details = [f"{event.count} times"] if event.count > 1 else []
     if event.shards:
         more = ",..." if len(event.shards) > SHARDS_SHOWN_MAX else ""
@@ -142,10 +147,16 @@ def event_text(event: "admin_pb2.ClusterEvent") -> str:
     details += [f"{name}={value}" for name, value in sorted(event.fields.items()) if name != "reason" and value]
     if reason := event.fields.get("reason"):
         details.append(f"({reason})")
-    line = (
-        f"{format_timestamp(event.time_ms)}  {event.level:7}  {event.node_name}  {event.name:18}  {' '.join(details)}"
-    )
-    return printable(line.rstrip().encode())
+    level = {"warning": yellow, "error": red}.get(event.level, str)(f"{event.level:7}")
+    time_text = click.style(format_timestamp(event.time_ms), dim=True)
+    source = f"{printable(event.node_name.encode())}  {click.style(printable(event.name.encode()), bold=True)}"
+    head, rest = f"{time_text}  {level}  {source}", printable(" ".join(details).encode())
+    line = f"{head}{' ' * (NAME_CHARS - len(event.name))}  {rest}".rstrip()
+    if not fit or visible_length(line) <= output_width():
+        return line
+    if visible_length(head) > output_width():
+        head, rest = f"{time_text}  {level}", f"{click.unstyle(source)}  {rest}"
+    return f"{head}\n{wrap(rest, prefix='    ')}"
 
 
 def event_document(event: "admin_pb2.ClusterEvent") -> Document:

@@ -1,16 +1,21 @@
-"""Formats the findings at the end of `raftcache status`: what is wrong, since when, and what to do."""
+"""Formats the findings at the top of `raftcache status`: what is wrong, since when, and what to do."""
 
 import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.terminal import red, wrap, yellow
 from raftcache.cli.toolkit.output import Document, format_age, format_timestamp, plural
 from raftcache.clock import SystemClock
+
+ENTRIES_PER_CODE_MAX = 5
 
 
 def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
     """Returns up to two paragraphs: the cluster's problems, and its notices of what needs attention soon."""
     paragraphs = []
-    for heading, severity in (("problems:", "problem"), ("soon:", "notice")):
+    for heading, severity in ((red("problems:"), "problem"), (yellow("soon:"), "notice")):
         # Group findings that differ only in their shard: a full disk affects every shard on it.
         alike: dict[tuple[int, str], list[admin_pb2.Finding]] = {}
         for finding in cluster.findings:
@@ -18,8 +23,21 @@ def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
                 trouble = re.sub(r"^(replica \d+ of )?shard \d+", "", finding.text)
                 alike.setdefault((finding.node, trouble), []).append(finding)
         if alike:
-            paragraphs.append("\n".join([heading, *map(_format_group, alike.values())]))
+            paragraphs.append("\n".join([heading, *_format_groups(alike.values())]))
     return paragraphs
+
+
+def _format_groups(groups: Iterable[list[admin_pb2.Finding]]) -> Iterator[str]:
+    """Yields an entry for each group of equal findings, but only a few for each code, so that a frequent problem does
+    not push a rare one off the screen.
+    """
+    counts = Counter[str]()
+    for group in groups:
+        counts[group[0].code] += 1
+        if counts[group[0].code] <= ENTRIES_PER_CODE_MAX:
+            yield _format_group(group)
+    if more := sum(max(0, count - ENTRIES_PER_CODE_MAX) for count in counts.values()):
+        yield wrap(f"{more:,} more of the same kinds: see `raftcache status -o json`", prefix="  ")
 
 
 def _format_group(alike: list[admin_pb2.Finding]) -> str:
@@ -27,11 +45,11 @@ def _format_group(alike: list[admin_pb2.Finding]) -> str:
     start time and the advice.
     """
     first, *more = alike
-    lines = [f"  {first.text}" + (f" (and {plural(len(more), 'more shard')})" if more else "")]
+    lines = [wrap(first.text + (f" (and {plural(len(more), 'more shard')})" if more else ""), prefix="  ")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):
         lines.append(f"    since: {format_timestamp(since_ms)} ({format_age(SystemClock().wall_ms() - since_ms)} ago)")
     if first.advice:
-        lines.append(f"    to do: {first.advice}")
+        lines.append(wrap(first.advice, prefix="    to do: "))
     return "\n".join(lines)
 
 

@@ -14,7 +14,7 @@ from raftcache.cli.toolkit.new_password import PasswordSource, new_password_opti
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unauthenticated
-from raftcache.ids import CATALOG_SHARD, SHARDS_MAX
+from raftcache.ids import SHARDS_MAX
 
 if TYPE_CHECKING:
     from raftcache.admin.v1 import admin_pb2
@@ -188,7 +188,7 @@ def _report_existing(cluster: "admin_pb2.GetClusterResponse", request: "admin_pb
             code=ExitCode.PRECONDITION,
             hint=f"`raftcache user add {request.admin} --role admin` and `raftcache auth enable` switch it on",
         )
-    found = sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
+    found = sum(bool(shard.ranges) for shard in cluster.shards)
     if request.shards not in (0, found):
         note(f"the cluster has {plural(found, 'shard')}, not {request.shards}; that cannot be changed")
     if request.replicas not in (0, count := int(cluster.settings.get("replicas", "3"))):
@@ -230,7 +230,7 @@ def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
     """Returns a phrase such as " of 3 nodes and 8 shards", or an empty string if the cluster's status is unknown."""
     if cluster is None:
         return ""
-    nodes, shards = len(cluster.nodes), sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
+    nodes, shards = len(cluster.nodes), sum(bool(shard.ranges) for shard in cluster.shards)
     return f" of {plural(nodes, 'node')} and {plural(shards, 'shard')}"
 
 

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import click
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.terminal import fitted_table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
@@ -45,6 +46,12 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
         for job in jobs
     ]
     return table(("JOB", "STATE", "DONE", "SUBMITTED", "BY", "WHAT", "NOTE"), rows, right=frozenset({0, 2}))
+
+
+def jobs_summary(jobs: Iterable[admin_pb2.Job]) -> str:
+    """Returns the table of jobs (long cluster operations) in `raftcache status`, or "" if there are none."""
+    rows = [(job.id, job.state, f"{job.done}/{job.total}", job.what, _note_cell(job)) for job in jobs]
+    return fitted_table(("JOB", "STATE", "DONE", "WHAT", "NOTE"), rows, right=("JOB", "DONE"))
 
 
 def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:

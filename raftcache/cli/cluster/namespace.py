@@ -11,7 +11,7 @@ import click
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, parse_seconds, size, target_options
-from raftcache.cli.toolkit.output import JSON, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import JSON, format_bytes, note, output_option, table, write_json
 from raftcache.client.model.arguments import INT64_MAX
 
 if TYPE_CHECKING:
@@ -300,11 +300,5 @@ def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
         return (HIDDEN if used is None else as_text(used)) + ("" if limit is None else f" of {as_text(limit)}")
 
     return cell(document["keys"], document["keys_max"], str), cell(
-        document["used_bytes"], document["bytes_max"], _format_size
+        document["used_bytes"], document["bytes_max"], format_bytes
     )
-
-
-def _format_size(count: int) -> str:
-    """Formats a number of bytes in a binary unit, as in `1.5GiB`."""
-    power = min(4, max(0, count.bit_length() - 1) // 10)
-    return f"{round(count / 1024**power, 1):g}{('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"

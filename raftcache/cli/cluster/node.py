@@ -50,11 +50,11 @@ def list_(target: Target, output: str) -> None:
     raftcache node list
     raftcache node list -o json | jq -r '.nodes[] | select(.alive | not) | .name'
     """
-    from raftcache.cli.cluster.status_view import node_document, nodes_text
+    from raftcache.cli.cluster.status_view import node_document, nodes_text, without_closed_shards
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=False), AdminClient(target) as admin:
-        cluster = admin.cluster()
+        cluster = without_closed_shards(admin.cluster())
     if output == JSON:
         write_json("nodes", {"nodes": [node_document(each) for each in cluster.nodes]})
     else:

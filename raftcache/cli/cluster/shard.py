@@ -34,7 +34,7 @@ def shard() -> None:
 @target_options
 @output_option
 def list_(target: Target, output: str) -> None:
-    """List all shards with their leaders and replicas. Shard 0 is the catalog.
+    """List all shards with their sizes, leaders and replicas. Shard 0 is the catalog.
 
     \b
     raftcache shard list
@@ -48,7 +48,7 @@ def list_(target: Target, output: str) -> None:
     if output == JSON:
         write_json("shards", {"shards": [shard_document(cluster, each) for each in cluster.shards]})
     else:
-        click.echo(shards_text(cluster, list(cluster.shards)))
+        click.echo(shards_text(cluster))
 
 
 @shard.command()

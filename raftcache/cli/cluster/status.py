@@ -2,10 +2,12 @@
 
 import sys
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.cli.terminal import redraw
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, target_options
@@ -13,9 +15,6 @@ from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
 if TYPE_CHECKING:
     from raftcache.admin.v1 import admin_pb2
-
-CLEAR_SCREEN = "\x1b[H\x1b[2J"
-"""The escape sequence that moves the cursor to the top left and clears the terminal (ECMA-48 CUP, ED)."""
 
 
 @click.command()
@@ -28,7 +27,8 @@ CLEAR_SCREEN = "\x1b[H\x1b[2J"
 def status(target: Target, output: str, watch: bool, interval: float) -> None:
     """Show the cluster and what is wrong with it.
 
-    Lists nodes, shards, leaders, lagging replicas, and how many more node failures the cluster survives. Exit code 0: nothing
+    It begins with how many more node failures the cluster survives, its problems, and what to do. Nodes, jobs and shards
+    follow; `raftcache node list` and `raftcache shard list` have more columns. Exit code 0: nothing
     needs attention; 5: something does; 4: no node responds.
 
     \b
@@ -39,7 +39,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
     """
     if not watch:
         cluster = _fetch_cluster(target)
-        _print_status(cluster, output)
+        _print_status(cluster, output, click.echo)
         _hint_at_other_nodes(cluster, target)
         if not cluster.healthy:
             sys.exit(ExitCode.UNHEALTHY)
@@ -51,9 +51,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
             # Keep watching, so that the user sees the cluster come back.
             note(f"raftcache: {failure.message}")
         else:
-            if output != JSON and sys.stdout.isatty():
-                click.echo(CLEAR_SCREEN, nl=False)
-            _print_status(cluster, output)
+            _print_status(cluster, output, redraw)
         time.sleep(interval)
 
 
@@ -65,14 +63,15 @@ def _fetch_cluster(target: Target) -> "admin_pb2.GetClusterResponse":
         return admin.cluster()
 
 
-def _print_status(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
-    """Prints the cluster's status as tables, or as JSON if `output` asks for it."""
-    from raftcache.cli.cluster.status_view import status_document, status_text
+def _print_status(cluster: "admin_pb2.GetClusterResponse", output: str, show: Callable[[str], None]) -> None:
+    """Prints the cluster's status as text with `show`, or as JSON if `output` asks for it."""
+    from raftcache.cli.cluster.status_view import status_document, status_text, without_closed_shards
 
+    cluster = without_closed_shards(cluster)
     if output == JSON:
         write_json("status", status_document(cluster))
     else:
-        click.echo(status_text(cluster))
+        show(status_text(cluster))
 
 
 def _hint_at_other_nodes(cluster: "admin_pb2.GetClusterResponse", target: Target) -> None:

@@ -3,15 +3,22 @@
 People give nodes their names, and the cluster gives them numeric ids. Commands accept both and show both.
 """
 
+from collections import Counter
+
+import click
+
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
-from raftcache.cli.cluster.job_view import job_document, jobs_text
+from raftcache.cli.cluster.job_view import job_document, jobs_summary
+from raftcache.cli.terminal import NO_BREAK_SPACE, fitted_table, green, red, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import Document, plural, table
+from raftcache.cli.toolkit.output import Document, format_bytes, plural, table
 from raftcache.labels import LABELS
 
-SHARDS_SHOWN_MAX = 32
-"""With more shards than this, `status` lists only those that need attention. `shard list` always lists all."""
+SHARDS_SHOWN_MAX = 16
+"""With more shards than this, `status` lists only those that need attention, and at most this many."""
+NAME_CHARS_MAX = 14
+"""Longer names of nodes are abbreviated in tables of shards, so that a leader and three replicas fit on one line."""
 
 Cluster = admin_pb2.GetClusterResponse
 
@@ -68,36 +75,122 @@ def node_name(cluster: Cluster, node: int) -> str:
     return str(node)
 
 
+def short_names(cluster: Cluster) -> dict[int, str]:
+    """Returns a unique name for each node, by id. A long name loses its domain and then its beginning, as in
+    `…raftcache-0`, unless two nodes would then look alike.
+    """
+    names = {node.node: node_name(cluster, node.node) for node in cluster.nodes}
+    short = {node: _abbreviate(name) if len(name) > NAME_CHARS_MAX else name for node, name in names.items()}
+    return short if len(set(short.values())) == len(short) else names
+
+
+def _abbreviate(name: str) -> str:
+    """Returns a host name without its domain, and only the end of it if it is still long."""
+    host = name.partition(".")[0]
+    return host if len(host) <= NAME_CHARS_MAX else f"…{host[3 - NAME_CHARS_MAX :]}"
+
+
+def without_closed_shards(cluster: Cluster) -> Cluster:
+    """Returns a copy of a cluster's status that neither lists nor counts the shards that a split has replaced."""
+    copy = Cluster()
+    copy.CopyFrom(cluster)
+    del copy.shards[:]
+    copy.shards.extend(shard for shard in cluster.shards if not shard.closed)
+    closed = [shard for shard in cluster.shards if shard.closed]
+    replicas = Counter(replica.node for shard in closed for replica in shard.replicas)
+    leaders = Counter(shard.leader_node for shard in closed)
+    for node in copy.nodes:
+        node.replicas -= replicas[node.node]
+        node.leaders -= leaders[node.node]
+    return copy
+
+
 def _slots_text(shard: admin_pb2.Shard) -> str:
-    """Returns the slots of a shard as in `0-8191`, `catalog` for shard 0, or `none` while a split fills it or after
-    one has closed it.
+    """Returns the slots of a shard as in `0-8191`, `catalog` for shard 0, `filling` while a split fills it, or `closed`
+    after a split has replaced it.
     """
     ranges = ",".join(f"{pair.lo}-{pair.hi - 1}" for pair in shard.ranges)
-    return ranges or ("none" if shard.shard else "catalog")
+    return ranges or ("closed" if shard.closed else "filling" if shard.shard else "catalog")
 
 
 # --- For people ---------------------------------------------------------------------------------------------------
 
 
 def status_text(cluster: Cluster) -> str:
-    """Returns the output of `raftcache status`: a summary line, tables of nodes, jobs and shards, and the problems."""
-    tolerance = cluster.failure_tolerance
-    health = "healthy" if cluster.healthy else "UNHEALTHY"
-    heading = (
-        f"cluster {cluster.cluster}: {health}; {_tolerance_text(tolerance)}; feature level {cluster.feature_level}"
-    )
-    heading += f"; access control {'on' if cluster.auth_enabled else 'off'}"
-    changed = sorted(cluster.settings.items())  # Nodes state only the settings that differ from their defaults.
-    heading += "".join(f"; {name} {value}" for name, value in changed)
-    shown = list(cluster.shards)
-    rest = ""
+    """Returns the styled output of `raftcache status`: the verdict, the problems, and then totals, nodes, jobs and
+    shards.
+    """
+    parts = [verdict_text(cluster), *findings_text(cluster), _totals_text(cluster), _nodes_summary(cluster)]
+    return "\n\n".join(filter(None, [*parts, jobs_summary(cluster.jobs), _shards_summary(cluster)]))
+
+
+def verdict_text(cluster: Cluster) -> str:
+    """Returns a styled line that says whether the cluster is healthy, and how many node failures it survives."""
+    health = green("healthy") if cluster.healthy else red("UNHEALTHY")
+    return wrap(_tolerance_text(cluster.failure_tolerance), prefix=f"cluster {cluster.cluster}: {health}; ")
+
+
+def _totals_text(cluster: Cluster) -> str:
+    """Returns a paragraph with the numbers of nodes, shards and keys, and the settings that differ from the defaults."""
+    serving = [shard for shard in cluster.shards if shard.ranges]
+    facts = [f"{sum(node.alive for node in cluster.nodes)} of {plural(len(cluster.nodes), 'node')} up"]
+    facts.append(plural(len(serving), "shard"))
+    if all(shard.HasField("keys") for shard in serving):
+        facts.append(plural(sum(shard.keys for shard in serving), "key"))
+    facts += [f"feature level {cluster.feature_level}", f"access control {'on' if cluster.auth_enabled else 'off'}"]
+    changed = "; ".join(f"{name} {value}" for name, value in sorted(cluster.settings.items()))
+    return wrap("; ".join(facts)) + (f"\n{wrap(changed, prefix='settings: ')}" if changed else "")
+
+
+def _nodes_summary(cluster: Cluster) -> str:
+    """Returns the table of nodes in `raftcache status`. It has addresses and labels only if they fit."""
+    rows = [
+        (
+            node_name(cluster, node.node),
+            _state_text(node),
+            _version_text(node),
+            node.replicas,
+            node.leaders,
+            node.client_address,
+            _labels_text(node),
+        )
+        for node in sorted(cluster.nodes, key=lambda each: (len(each.name), each.name))
+    ]
+    headings = ("NODE", "STATE", "VERSION", "REPLICAS", "LEADS", "ADDRESS", "LABELS")
+    return fitted_table(headings, rows, right=("REPLICAS", "LEADS"), optional=("ADDRESS", "LABELS", "VERSION"))
+
+
+def _shards_summary(cluster: Cluster) -> str:
+    """Returns the table of shards in `raftcache status`, and their changes in progress. Of many shards it shows only
+    those that need attention most.
+    """
+    shown, names = list(cluster.shards), short_names(cluster)
     if len(shown) > SHARDS_SHOWN_MAX:
-        shown = [shard for shard in shown if needs_attention(shard)]
-        rest = f"\n{plural(len(cluster.shards) - len(shown), 'more shard')} with a leader and no change in progress: see `raftcache shard list`"
-    parts = [heading, nodes_text(cluster), *([jobs_text(cluster.jobs)] if cluster.jobs else [])]
-    parts.append((shards_text(cluster, shown) if shown else "") + rest)
-    parts += findings_text(cluster)
-    return "\n\n".join(part.strip("\n") for part in parts)
+        shown = sorted(filter(needs_attention, shown), key=lambda shard: (bool(shard.leader), shard.failure_tolerance))
+    rows = [
+        (
+            shard.shard,
+            _slots_text(shard),
+            names.get(shard.leader_node, shard.leader_node) if shard.leader else red("NONE"),
+            f"{shard.keys:,}" if shard.HasField("keys") else "-",
+            size_text(shard),
+            red("LOST") if shard.failure_tolerance < 0 else shard.failure_tolerance or yellow("0"),
+            " ".join(
+                _replica_text(names.get(each.node, str(each.node)), each).replace(" ", NO_BREAK_SPACE)
+                for each in shard.replicas
+            ),
+        )
+        for shard in shown[:SHARDS_SHOWN_MAX]
+    ]
+    headings = ("SHARD", "SLOTS", "LEADER", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
+    lines = [fitted_table(headings, rows, right=("SHARD", "KEYS", "SIZE", "MAY FAIL"))] if rows else []
+    lines += [wrap(shard.change, prefix=f"shard {shard.shard}: ") for shard in shown[: len(rows)] if shard.change]
+    if not rows:
+        lines.append(wrap("no shard needs attention; `raftcache shard list` shows them"))
+    elif more := len(cluster.shards) - len(rows):
+        troubled = f"{len(shown) - len(rows):,} of them in need of attention"
+        lines.append(wrap(f"{plural(more, 'more shard')}, {troubled}: see `raftcache shard list`"))
+    return "\n".join(lines)
 
 
 def needs_attention(shard: admin_pb2.Shard) -> bool:
@@ -118,19 +211,19 @@ def _tolerance_text(tolerance: int) -> str:
 
 
 def nodes_text(cluster: Cluster) -> str:
-    """Returns a table with one line for each node."""
+    """Returns the table of `raftcache node list`, with one line for each node, however long."""
     rows = [
         (
             node.name,
             node.node,
-            ("up" if node.alive else "DOWN") + ("" if node.state in ("", "active") else f",{node.state}"),
+            click.unstyle(_state_text(node)),
             _version_text(node),
             node.replicas,
             node.leaders,
             "voter" if node.catalog_voter else "-",
             node.client_address,
             node.peer_address,
-            ",".join(f"{label}={value}" for label in LABELS if (value := getattr(node, label))),
+            _labels_text(node),
         )
         for node in sorted(cluster.nodes, key=lambda each: (each.name, each.node))
     ]
@@ -139,13 +232,25 @@ def nodes_text(cluster: Cluster) -> str:
     return table(headings, rows, right=frozenset({4, 5}))
 
 
+def _state_text(node: admin_pb2.Node) -> str:
+    """Returns in colour whether a node is up, and whether it is drained or leaving, as in `up,drained`."""
+    return (green("up") if node.alive else red("DOWN")) + (
+        "" if node.state in ("", "active") else yellow(f",{node.state}")
+    )
+
+
+def _labels_text(node: admin_pb2.Node) -> str:
+    """Returns the labels of a node, as in `zone=a,host=h1`."""
+    return ",".join(f"{label}={value}" for label in LABELS if (value := getattr(node, label)))
+
+
 def _version_text(node: admin_pb2.Node) -> str:
     """Formats a node's release and, if known, its build, as in `0.4.0 (compiled)`."""
     return f"{node.version} ({node.build})" if node.build else node.version or "-"
 
 
-def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
-    """Returns a table with one line for each of `shards`."""
+def shards_text(cluster: Cluster) -> str:
+    """Returns the table of `raftcache shard list`, with one line for each shard, however long."""
     rows = [
         (
             shard.shard,
@@ -154,24 +259,30 @@ def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
             shard.term,
             shard.commit_index,
             shard.keys if shard.HasField("keys") else "-",
+            size_text(shard),
             shard.failure_tolerance if shard.failure_tolerance >= 0 else "LOST",
-            " ".join(_replica_text(cluster, replica) for replica in shard.replicas),
+            " ".join(_replica_text(node_name(cluster, replica.node), replica) for replica in shard.replicas),
             shard.change,
         )
-        for shard in shards
+        for shard in cluster.shards
     ]
-    headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "MAY FAIL", "REPLICAS", "CHANGE")
-    return table(headings, rows, right=frozenset({0, 3, 4, 5, 6}))
+    headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL", "REPLICAS", "CHANGE")
+    return table(headings, rows, right=frozenset({0, 3, 4, 5, 6, 7}))
 
 
-def _replica_text(cluster: Cluster, replica: admin_pb2.Replica) -> str:
-    """Formats a replica as its node's name and anything unusual about it, as in `n3(learner,12 behind)`."""
+def size_text(shard: admin_pb2.Shard) -> str:
+    """Returns the size of one replica of a shard, as in `1.5GiB`, or `-` if no replica has reported it."""
+    return format_bytes(shard.state_bytes) if shard.HasField("state_bytes") else "-"
+
+
+def _replica_text(name: str, replica: admin_pb2.Replica) -> str:
+    """Formats a replica as its node's `name` and anything unusual about it, as in `n3(learner,12 behind)`."""
     facts = [] if replica.membership == "voter" else [replica.membership]
     if replica.role == "unknown":
         facts.append("no response")
     elif replica.HasField("lag_entries") and replica.lag_entries:
         facts.append(f"{replica.lag_entries} behind")
-    return node_name(cluster, replica.node) + (f"({','.join(facts)})" if facts else "")
+    return name + (f"({','.join(facts)})" if facts else "")
 
 
 # --- For programs -------------------------------------------------------------------------------------------------
@@ -228,6 +339,8 @@ def shard_document(cluster: Cluster, shard: admin_pb2.Shard) -> Document:
         "commit_index": str(shard.commit_index),
         "applied_index": str(shard.applied_index),
         "keys": str(shard.keys) if shard.HasField("keys") else None,
+        "state_bytes": str(shard.state_bytes) if shard.HasField("state_bytes") else None,
+        "closed": shard.closed,
         "failure_tolerance": shard.failure_tolerance,
         "change": shard.change or None,
         "replicas": [

@@ -7,7 +7,8 @@ import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raftcache.cli.toolkit.output import format_timestamp, table
+from raftcache.cli.terminal import fitted_table, green, red, yellow
+from raftcache.cli.toolkit.output import format_timestamp
 from raftcache.config.quantities import MIB
 from raftcache.telemetry.facts import NodeFacts
 
@@ -89,16 +90,15 @@ def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[Chec
 
 
 def report_text(results: list[CheckResult]) -> str:
-    """Returns the results as a table, with the advice below each warning or failure."""
+    """Returns the results as a styled table: failures first and then warnings, each with its advice below it."""
+    verdicts = {FAILURE: red("FAILURE"), WARNING: yellow("WARNING"), OK: green("ok")}
     rows = []
-    for result in results:
-        verdict = OK if result.verdict == OK else result.verdict.upper()
-        rows.append(
-            (result.check, verdict, f"{_join_names(result.nodes)}: {result.text}" if result.nodes else result.text)
-        )
+    for result in sorted(results, key=lambda each: list(verdicts).index(each.verdict)):
+        details = f"{_join_names(result.nodes)}: {result.text}" if result.nodes else result.text
+        rows.append((result.check, verdicts[result.verdict], details))
         if result.advice:
             rows.append(("", "", f"to do: {result.advice}"))
-    return table(("CHECK", "RESULT", "DETAILS"), rows)
+    return fitted_table(("CHECK", "RESULT", "DETAILS"), rows)
 
 
 def _join_names(names: list[str]) -> str:

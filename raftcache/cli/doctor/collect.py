@@ -35,6 +35,8 @@ SETTLE_SECONDS = 2.0
 """How long to wait before a missing connection is checked again. A node that has just started connects to all others
 within this time.
 """
+NOTICES_CHECKED_DIRECTLY = ("certificate_expires", "upgrade_unfinished")
+"""The codes of the notices whose causes the checks of certificates and versions report."""
 DIAL_SECONDS = 2.0
 DIALS_MAX = 32
 """The number of nodes whose ports are probed at once. Behind a firewall each probe takes its whole timeout."""
@@ -86,8 +88,8 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
 
 
 def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
-    """Yields the results of `raftcache doctor` that follow from the cluster's status: problems, fault tolerance, missing
-    replicas and unfinished upgrades.
+    """Yields the results of `raftcache doctor` that follow from the cluster's status: problems, fault tolerance, notices
+    and unfinished upgrades.
     """
     if cluster.problems:
         first, *more = cluster.problems
@@ -108,14 +110,23 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
         yield CheckResult(
             "cluster", OK, f"{len(cluster.nodes)} nodes; tolerates {plural(cluster.failure_tolerance, 'node failure')}"
         )
-    for finding in cluster.findings:
-        if finding.code in ("too_few_hosts", "too_few_zones", "under_replicated"):
-            yield CheckResult("replicas", WARNING, finding.text, finding.advice)
+    yield from _check_notices(cluster)
     advice = "finish the upgrade with `raftcache upgrade`"
     if told := describe_differences([(node.name, node.version) for node in cluster.nodes if node.alive]):
         yield CheckResult("versions", WARNING, f"the release is {told}", advice)
     elif all(node.feature_level > cluster.feature_level for node in cluster.nodes):
         yield CheckResult("versions", WARNING, f"the feature level is still {cluster.feature_level}", advice)
+
+
+def _check_notices(cluster: Cluster) -> Iterator[CheckResult]:
+    """Yields a warning for each kind of notice in the cluster's status, unless another check reports the same."""
+    by_code: dict[str, list[admin_pb2.Finding]] = {}
+    for finding in cluster.findings:
+        if finding.severity == "notice" and finding.code not in NOTICES_CHECKED_DIRECTLY:
+            by_code.setdefault(finding.code, []).append(finding)
+    for code, (first, *more) in by_code.items():
+        check = "replicas" if code in ("too_few_hosts", "too_few_zones", "under_replicated") else "cluster"
+        yield CheckResult(check, WARNING, first.text + (f" (and {len(more)} more)" if more else ""), first.advice)
 
 
 def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:

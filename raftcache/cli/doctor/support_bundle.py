@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZipFile
 
+import click
+
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.events import event_document, event_text
 from raftcache.cli.cluster.job_view import job_document
@@ -77,9 +79,9 @@ def _status_files(admin: AdminClient, cluster: Cluster) -> BundleFiles:
     """Yields the name and content of the support bundle's files with the cluster's status and the report of `raftcache
     doctor`.
     """
-    yield "status.txt", status_text(cluster)
+    yield "status.txt", click.unstyle(status_text(cluster))
     yield "status.json", json.dumps(status_document(cluster), indent=1)
-    yield "doctor.txt", report_text(check_cluster(admin, cluster))
+    yield "doctor.txt", click.unstyle(report_text(check_cluster(admin, cluster)))
 
 
 def _event_files(admin: AdminClient) -> BundleFiles:
@@ -87,7 +89,7 @@ def _event_files(admin: AdminClient) -> BundleFiles:
     JSON.
     """
     found = admin.query("ListEvents", admin_pb2.ListEventsRequest(limit=LIMIT_MAX), admin_pb2.ListEventsResponse)
-    yield "events.txt", "\n".join(map(event_text, found.events))
+    yield "events.txt", click.unstyle("\n".join(map(event_text, found.events)))
     yield "events.json", json.dumps([event_document(event) for event in found.events], indent=1)
 
 

@@ -140,3 +140,9 @@ def format_age(passed_ms: int) -> str:
         if seconds >= 2 * length:
             return f"{seconds // length}{unit}"
     return f"{seconds}s"
+
+
+def format_bytes(count: int) -> str:
+    """Formats a number of bytes in a binary unit, as in `1.5GiB`."""
+    power = min(4, max(0, count.bit_length() - 1) // 10)
+    return f"{round(count / 1024**power, 1):g}{('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"

@@ -125,9 +125,10 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
         ),
         state_bytes=best.state_bytes if best else 0,
         keys=best.keys if best else -1,
+        closed=isinstance(shard.change, ClosedShard),
     )
     if shard.change is not None:
-        waits = leading.change_waits_for if leading else "" if isinstance(shard.change, ClosedShard) else "a leader"
+        waits = leading.change_waits_for if leading else "" if info.closed else "a leader"
         info.change = shard.change.describe() + (f"; waits for {waits}" if waits else "")
     matches = leading.match_index | {leader.replica: leader.last_index} if leader and leading else {}
     for placed in shard.replicas:

@@ -53,6 +53,8 @@ class ShardInfo:
     """The number of keys in the shard, or -1 if no replica reported it."""
     state_bytes: int = 0
     """The size in bytes of the shard's live state. It is also 0 if no replica answers."""
+    closed: bool = False
+    """Whether a split has replaced the shard by two new ones, so that it only waits to be deleted."""
 
 
 @dataclass(slots=True)

@@ -31,7 +31,7 @@ def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) 
     """The status of a healthy cluster exits with 0 and shows nodes, shards and the number of tolerated failures."""
     result = run("status", "--endpoint", admin.address)
     assert ExitCode.OK == result.exit_code
-    assert f"cluster {CLUSTER}: healthy; tolerates 1 node failure; feature level 1" in result.stdout
+    assert f"cluster {CLUSTER}: healthy; tolerates 1 node failure\n" in result.stdout
     assert "catalog  n1" in result.stdout
     assert "n1 n2 n3" in result.stdout
 
@@ -53,8 +53,7 @@ def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin)
     assert (ExitCode.OK, "is on now\n") == (result.exit_code, result.stdout)
     assert [admin_pb2.ChangeSettingRequest(name="read-leases", value="on")] == admin.changes
     admin.clusters[0].settings.update({"read-leases": "on", "heal": "off"})
-    heading = run("status", "--endpoint", admin.address).stdout.splitlines()[0]
-    assert heading.endswith("feature level 1; access control off; heal off; read-leases on")
+    assert "\nsettings: heal off; read-leases on\n" in run("status", "--endpoint", admin.address).stdout
 
 
 def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, admin: FakeAdmin) -> None:
@@ -128,7 +127,7 @@ def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin
     admin.clusters[0].problems.extend(problems)
     admin.clusters[0].findings.extend(admin_pb2.Finding(severity="problem", text=text) for text in problems)
     said = run("status", "--endpoints", admin.address).stdout
-    assert said.endswith(
+    assert said.partition("\n\n")[2].startswith(
         "problems:\n  shard 0 refuses writes: the disk is full on n1 (and 1,023 more shards)\n  node n1: no room\n"
     )
     assert problems == json.loads(run("status", "-o", "json", "--endpoints", admin.address).stdout)["problems"]

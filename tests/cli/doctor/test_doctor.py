@@ -167,7 +167,7 @@ def test_a_bundle_says_what_it_lacks(run: Run, admin: FakeAdmin, tmp_path: Path)
     """A part that the node does not give is named, and the other parts are there."""
     admin.clusters[0].findings.add(severity="problem", text="a record is damaged")
     done = run("support", "bundle", str(tmp_path / "b.zip"), "--endpoints", admin.address, "-ojson")
-    assert "events" in json.loads(done.stdout)["missing"]
+    assert "jobs" in json.loads(done.stdout)["missing"]
     with ZipFile(tmp_path / "b.zip") as archive:
         assert b"a record is damaged" in archive.read("status.txt")
 

@@ -4,4 +4,5 @@
 - `fake_admin`: a fake node whose admin service returns the responses that a test sets.
 - `in_process_admin`: lets commands call the admin service of an in-process cluster.
 - `shell`: runs the `raftcache` command in an environment of its own.
+- `terminal`: runs a program on a pseudo-terminal.
 """

@@ -9,8 +9,10 @@ import grpc
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
+from raftcache.catalog.settings import SETTINGS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.server.status import error_status_of
+from raftcache.node.admin.findings import NOTICES, PROBLEMS
 
 A, B, C = 4065183404355984058, 1651903361495519483, 4543011734490518702
 """Node ids of a realistic size."""
@@ -67,6 +69,8 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         self.cluster_error: RaftCacheError | None = None
         self.job = admin_pb2.Job()
         """The response to GetJob."""
+        self.events: list[admin_pb2.ClusterEvent] = []
+        """The response to ListEvents."""
         self.held: threading.Event | None = None
         """If set, every call but GetCluster waits for this event."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
@@ -144,5 +148,32 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
     def LocateKey(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.LocateKeyResponse(slot=2780, shard=1), self.error)
 
+    def ListEvents(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: admin_pb2.ListEventsResponse(events=self.events), self.error)
+
     def GetJob(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.GetJobResponse(job=self.job), self.error)
+
+
+def troubled_cluster(name: str, shards: int) -> admin_pb2.GetClusterResponse:
+    """Returns the description of a cluster with long addresses, a dead node, a job and every kind of finding. `name` is
+    the pattern of the nodes' names, such as `n{}`.
+    """
+    cluster = small_cluster()
+    cluster.healthy, cluster.failure_tolerance, cluster.nodes[2].alive = False, 0, False
+    cluster.settings.update(dict.fromkeys(SETTINGS, "10m"))
+    for number, node in enumerate(cluster.nodes):
+        node.name, node.build, node.zone = name.format(number), "interpreted", "europe-west4-a"
+        node.client_address = f"raftcache-{number}.raftcache-headless.payments-production.svc.cluster.local:7400"
+    dead, first = cluster.nodes[2].name, cluster.shards[1]
+    first.keys, first.state_bytes, first.failure_tolerance = 12_345_678, 3 << 29, 0
+    first.replicas[2].role = "unknown"
+    for number in range(2, shards + 1):
+        cluster.shards.append(first)
+        cluster.shards[number].shard = number
+    first.change = f"move, adding replica 9; waits for a connection between {dead} and the shard's leader {dead}"
+    cluster.jobs.add(id=7, state="running", total=shards, what=f"decommission {dead}", note=f"{dead} to respond")
+    for severity, advices in (("problem", PROBLEMS), ("notice", NOTICES)):
+        for code, advice in advices.items():
+            cluster.findings.add(code=code, severity=severity, text=f"{code} on node {dead} ({C})", advice=advice)
+    return cluster

@@ -194,8 +194,10 @@ def _fill_shard(message: admin_pb2.Shard, shard: ShardInfo) -> None:
     message.applied_index = shard.applied_index
     message.failure_tolerance = shard.failure_tolerance
     message.change = redact_keys(shard.change)
+    message.closed = shard.closed
     if shard.keys >= 0:
         message.keys = shard.keys
+        message.state_bytes = shard.state_bytes
     for replica in shard.replicas:
         entry = message.replicas.add(
             replica=replica.replica,
