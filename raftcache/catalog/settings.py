@@ -194,6 +194,11 @@ def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
     return {name: setting.format(getattr(settings, setting.field)) for name, setting in _non_default(settings).items()}
 
 
+def defaults_as_text() -> dict[str, str]:
+    """Returns the default of every cluster setting, with names and values as operators write them."""
+    return {name: setting.format(getattr(DEFAULTS, setting.field)) for name, setting in SETTINGS.items()}
+
+
 def _non_default(settings: ClusterSettings) -> dict[str, _SettingFormat]:
     """Returns the definitions, by name, of the settings whose values differ from their defaults."""
     return {

@@ -70,7 +70,7 @@ COMMANDS: CommandIndex = {
         "jobs": ("raftcache.cli.cluster.jobs:jobs", "List, follow and cancel changes of the cluster."),
         "shard": ("raftcache.cli.cluster.shard:shard", "List and split shards, locate keys, change replicas."),
         "leader": ("raftcache.cli.cluster.leader:leader", "Transfer the leadership of shards."),
-        "cluster": ("raftcache.cli.cluster.settings:cluster", "Change settings of the whole cluster."),
+        "cluster": ("raftcache.cli.cluster.settings:cluster", "Show and change settings of the whole cluster."),
         "namespace": ("raftcache.cli.cluster.namespace:namespace", "Create, change, list and drop namespaces."),
         "backup": ("raftcache.cli.backup.commands:backup", "Save, list, verify and restore backups."),
         "upgrade": ("raftcache.cli.upgrade.commands:upgrade", "Move all nodes to another release, host by host."),

@@ -217,6 +217,26 @@ class GetClusterResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DefaultSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
@@ -230,6 +250,7 @@ class GetClusterResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     AUTH_ENABLED_FIELD_NUMBER: _builtins.int
+    DEFAULT_SETTINGS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     """The cluster's id."""
     epoch: _builtins.int
@@ -270,6 +291,10 @@ class GetClusterResponse(_message.Message):
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The cluster settings that differ from their defaults, by name."""
 
+    @_builtins.property
+    def default_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The default of every cluster setting, by name."""
+
     def __init__(
         self,
         *,
@@ -286,10 +311,11 @@ class GetClusterResponse(_message.Message):
         feature_level: _builtins.int = ...,
         settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         auth_enabled: _builtins.bool = ...,
+        default_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

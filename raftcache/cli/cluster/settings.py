@@ -8,15 +8,48 @@ from raftcache.cli.cluster.jobs import with_wait_timeout
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, output_option, write_json
+from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
 
 
 @click.group()
 def cluster() -> None:
-    """Change settings of the whole cluster.
+    """Show and change settings of the whole cluster.
 
-    All nodes share them, unlike those in a node's file (`raftcache config`). `raftcache status` shows those that were changed.
+    All nodes share them, unlike those in a node's file (`raftcache config`).
+
+    \b
+    raftcache cluster show
+    raftcache cluster set heal.after 30m
     """
+
+
+@cluster.command()
+@click.argument("name", required=False)
+@target_options
+@output_option
+def show(name: str | None, target: Target, output: str) -> None:
+    """Show all settings with their defaults, or the value of NAME.
+
+    `raftcache help cluster set` explains them.
+
+    \b
+    raftcache cluster show
+    raftcache cluster show replicas
+    """
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        found = admin.cluster()
+    values = dict(found.default_settings) | dict(found.settings)
+    if name and name not in values:
+        hint = "`raftcache cluster show` lists them, and `raftcache config show` those of a node"
+        raise CliError(f"the cluster has no setting {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
+    rows = [(each, values[each], found.default_settings.get(each)) for each in ([name] if name else sorted(values))]
+    if output == JSON:
+        settings = {each: {"value": value, "default": default} for each, value, default in rows}
+        write_json("cluster-show", {"cluster": str(found.cluster), "settings": settings})
+    else:
+        click.echo(values[name] if name else table(("SETTING", "VALUE", "DEFAULT"), rows))
 
 
 @cluster.command("set")
@@ -50,6 +83,7 @@ def set_(name: str, value: str, wait: bool, target: Target, output: str) -> None
     split                  on    split shards by size, by load and for new nodes
     split.size             2GiB  split a shard that is larger
     split.retention        10m   keep a shard this long after its split
+    client-cache           on    see `raftcache help client-cache`
     jobs.moves-max         8     replicas that move at once; 0 pauses
     jobs.bytes-per-second  0     limit of their snapshots; 0: none
 

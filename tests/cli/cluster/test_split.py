@@ -5,6 +5,7 @@ import json
 import pytest
 
 from raftcache.catalog.jobs import DrainSpec
+from raftcache.catalog.settings import SETTINGS
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.ids import NodeId
 from raftcache.statemachine.model.slots import slot_of
@@ -70,3 +71,13 @@ def test_split_needs_enough_active_hosts(nodes: InProcessCluster, run: Run) -> N
     """A split is refused while a drained node leaves too few hosts for the new shards."""
     administer(nodes, nodes[1].administration.jobs.submit(DrainSpec((NodeId(3),))))
     assert "undrain a node first" in run("shard", "split", "1").stderr
+
+
+def test_cluster_show_has_the_changed_setting_among_all_others(nodes: InProcessCluster, run: Run) -> None:
+    """The node supplies the defaults. With a name, the command prints only the value, for scripts."""
+    run("cluster", "set", "split.retention", "1d")
+    rows = [line.split() for line in run("cluster", "show").stdout.splitlines()[1:]]
+    assert sorted(SETTINGS) == [row[0] for row in rows]
+    assert ["split.retention", "24h", "10m"] in rows
+    assert "2GiB\n" == run("cluster", "show", "split.size").stdout
+    assert ExitCode.NOT_FOUND == run("cluster", "show", "splits").exit_code

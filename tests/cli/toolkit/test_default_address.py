@@ -56,6 +56,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "doctor": ("", ExitCode.OK),
     "support bundle": ("{directory}/bundle.tar.gz", ExitCode.OK),
     "cluster set": ("balance off", ExitCode.OK),
+    "cluster show": ("", ExitCode.OK),
     "node list": ("", ExitCode.OK),
     "node join": ("{peer}", ExitCode.OK),
     "node label": ("n1 --rack r1 --job-id label", ExitCode.OK),

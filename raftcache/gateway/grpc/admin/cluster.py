@@ -2,6 +2,7 @@
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.jobs import ReplicaChangeSpec
+from raftcache.catalog.settings import defaults_as_text
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.diagnostics import finding_message
@@ -153,6 +154,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
         findings=[finding_message(finding) for finding in info.findings],
         feature_level=info.feature_level,
         settings=info.settings,
+        default_settings=defaults_as_text(),
         auth_enabled=info.auth_enabled,
     )
     for node in info.nodes:
