@@ -8,6 +8,7 @@
 - `data`: commands on keys, such as `get`, `put`, `scan`, `watch` and `lock`.
 - `transfer`: `export`, `import`, and the conversion of a namespace.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
+- `top`: `raftcache top`, the live rates of a cluster.
 - `auth`: commands that manage access control: `auth`, `user`, `role` and `token`.
 - `upgrade`: rolling restarts and upgrades.
 - `backup`: backups, and recovery from the loss of a majority.

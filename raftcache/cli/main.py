@@ -62,6 +62,7 @@ COMMANDS: CommandIndex = {
     },
     "Cluster": {
         "status": ("raftcache.cli.cluster.status:status", "Show the cluster and what is wrong with it."),
+        "top": ("raftcache.cli.top.commands:top", "Show live rates of nodes, namespaces and shards."),
         "events": ("raftcache.cli.cluster.events:events", "Show what has happened in the cluster, and why."),
         "doctor": ("raftcache.cli.doctor.commands:doctor", "Check settings, disks, clocks, ports and certificates."),
         "support": ("raftcache.cli.doctor.support:support", "Collect what a bug report needs."),
@@ -125,6 +126,7 @@ SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("start", "run", "server"), "serve"),
     **dict.fromkeys(("stop", "kill", "ps", "logs"), "dev"),
     **dict.fromkeys(("cli", "repl", "console", "interactive"), "shell"),
+    **dict.fromkeys(("stat", "stats", "monitor"), "top"),
     **dict.fromkeys(("man", "doc", "docs"), "help"),
 }
 """The command to suggest for a name that other stores use. A suggestion by spelling would offer `get` to somebody who

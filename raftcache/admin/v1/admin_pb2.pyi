@@ -580,6 +580,178 @@ class ExamineNodeResponse(_message.Message):
 Global___ExamineNodeResponse: _TypeAlias = ExamineNodeResponse  # noqa: Y015
 
 @_typing.final
+class GetLoadRequest(_message.Message):
+    """Asks for the cluster's current load."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLoadRequest: _TypeAlias = GetLoadRequest  # noqa: Y015
+
+@_typing.final
+class GetLoadResponse(_message.Message):
+    """The load in each node's latest window of 5 s. A node that does not respond, or has just started, is in none of the numbers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ShardRequestsPerSecondEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NODES_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    SHARD_REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeRates]:
+        """The nodes that have reported."""
+
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceRates]:
+        """All namespaces."""
+
+    @_builtins.property
+    def shard_requests_per_second(self) -> _containers.ScalarMap[_builtins.int, _builtins.float]:
+        """The requests per second of each shard that got any, by its id."""
+
+    def __init__(
+        self,
+        *,
+        nodes: _abc.Iterable[Global___NodeRates] | None = ...,
+        namespaces: _abc.Iterable[Global___NamespaceRates] | None = ...,
+        shard_requests_per_second: _abc.Mapping[_builtins.int, _builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces", "nodes", b"nodes", "shard_requests_per_second", b"shard_requests_per_second"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class NodeRates(_message.Message):
+    """The load of one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    OPERATIONS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    ERRORS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    REQUEST_P50_MS_FIELD_NUMBER: _builtins.int
+    REQUEST_P99_MS_FIELD_NUMBER: _builtins.int
+    FSYNC_P99_MS_FIELD_NUMBER: _builtins.int
+    CPU_CORES_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    """The node's id."""
+    operations_per_second: _builtins.float
+    """The operations that its clients sent."""
+    errors_per_second: _builtins.float
+    """The requests that failed."""
+    request_p50_ms: _builtins.float
+    """The median latency of requests on the node; unset = there were none."""
+    request_p99_ms: _builtins.float
+    """The 99th percentile of that latency; unset = there were no requests."""
+    fsync_p99_ms: _builtins.float
+    """The 99th percentile of the time to sync the log; unset = it was not synced."""
+    cpu_cores: _builtins.float
+    """Its CPU use; 1 = one whole core."""
+    connections: _builtins.int
+    """The number of its clients' connections."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.int = ...,
+        operations_per_second: _builtins.float = ...,
+        errors_per_second: _builtins.float = ...,
+        request_p50_ms: _builtins.float | None = ...,
+        request_p99_ms: _builtins.float | None = ...,
+        fsync_p99_ms: _builtins.float | None = ...,
+        cpu_cores: _builtins.float = ...,
+        connections: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms", "_request_p50_ms", b"_request_p50_ms", "_request_p99_ms", b"_request_p99_ms", "fsync_p99_ms", b"fsync_p99_ms", "request_p50_ms", b"request_p50_ms", "request_p99_ms", b"request_p99_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms", "_request_p50_ms", b"_request_p50_ms", "_request_p99_ms", b"_request_p99_ms", "connections", b"connections", "cpu_cores", b"cpu_cores", "errors_per_second", b"errors_per_second", "fsync_p99_ms", b"fsync_p99_ms", "node", b"node", "operations_per_second", b"operations_per_second", "request_p50_ms", b"request_p50_ms", "request_p99_ms", b"request_p99_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__fsync_p99_ms: _TypeAlias = _typing.Literal["fsync_p99_ms"]  # noqa: Y015
+    _WhichOneofArgType__fsync_p99_ms: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms"]  # noqa: Y015
+    _WhichOneofReturnType__request_p50_ms: _TypeAlias = _typing.Literal["request_p50_ms"]  # noqa: Y015
+    _WhichOneofArgType__request_p50_ms: _TypeAlias = _typing.Literal["_request_p50_ms", b"_request_p50_ms"]  # noqa: Y015
+    _WhichOneofReturnType__request_p99_ms: _TypeAlias = _typing.Literal["request_p99_ms"]  # noqa: Y015
+    _WhichOneofArgType__request_p99_ms: _TypeAlias = _typing.Literal["_request_p99_ms", b"_request_p99_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__fsync_p99_ms) -> _WhichOneofReturnType__fsync_p99_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__request_p50_ms) -> _WhichOneofReturnType__request_p50_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__request_p99_ms) -> _WhichOneofReturnType__request_p99_ms | None: ...
+
+Global___NodeRates: _TypeAlias = NodeRates  # noqa: Y015
+
+@_typing.final
+class NamespaceRates(_message.Message):
+    """The load of one namespace, summed over the nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HITS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    MISSES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    EVICTIONS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    EXPIRATIONS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    hits_per_second: _builtins.float
+    """The reads that found their key."""
+    misses_per_second: _builtins.float
+    """The reads that did not find their key."""
+    evictions_per_second: _builtins.float
+    """The keys that were evicted."""
+    expirations_per_second: _builtins.float
+    """The expired keys that were removed."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        hits_per_second: _builtins.float = ...,
+        misses_per_second: _builtins.float = ...,
+        evictions_per_second: _builtins.float = ...,
+        expirations_per_second: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evictions_per_second", b"evictions_per_second", "expirations_per_second", b"expirations_per_second", "hits_per_second", b"hits_per_second", "misses_per_second", b"misses_per_second", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamespaceRates: _TypeAlias = NamespaceRates  # noqa: Y015
+
+@_typing.final
 class Node(_message.Message):
     """The status of one node."""
 

@@ -50,6 +50,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeResponse.FromString,
                 _registered_method=True)
+        self.GetLoad = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/GetLoad',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetLoadRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetLoadResponse.FromString,
+                _registered_method=True)
         self.Init = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/Init',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.InitRequest.SerializeToString,
@@ -222,6 +227,13 @@ class AdminServiceServicer(object):
 
     def ExamineNode(self, request, context):
         """Returns facts about one node's settings and machine, without secrets. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetLoad(self, request, context):
+        """Returns the current rates of the nodes, namespaces and shards. Needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -454,6 +466,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ExamineNode,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeResponse.SerializeToString,
+            ),
+            'GetLoad': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLoad,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetLoadRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetLoadResponse.SerializeToString,
             ),
             'Init': grpc.unary_unary_rpc_method_handler(
                     servicer.Init,
@@ -688,6 +705,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/ExamineNode',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLoad(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/GetLoad',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetLoadRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetLoadResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -46,6 +46,8 @@ class AdminServiceStub:
     """Returns the cluster's newest events. Needs no quorum."""
     ExamineNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExamineNodeRequest, _admin_pb2.ExamineNodeResponse]
     """Returns facts about one node's settings and machine, without secrets. Needs no quorum."""
+    GetLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse]
+    """Returns the current rates of the nodes, namespaces and shards. Needs no quorum."""
     Init: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InitRequest, _admin_pb2.InitResponse]
     """Creates a cluster from fresh nodes. Refused if one of them belongs to a cluster already."""
     JoinNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JoinNodeRequest, _admin_pb2.JoinNodeResponse]
@@ -118,6 +120,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns the cluster's newest events. Needs no quorum."""
     ExamineNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExamineNodeRequest, _admin_pb2.ExamineNodeResponse]  # type: ignore[assignment]
     """Returns facts about one node's settings and machine, without secrets. Needs no quorum."""
+    GetLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse]  # type: ignore[assignment]
+    """Returns the current rates of the nodes, namespaces and shards. Needs no quorum."""
     Init: _aio.UnaryUnaryMultiCallable[_admin_pb2.InitRequest, _admin_pb2.InitResponse]  # type: ignore[assignment]
     """Creates a cluster from fresh nodes. Refused if one of them belongs to a cluster already."""
     JoinNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.JoinNodeRequest, _admin_pb2.JoinNodeResponse]  # type: ignore[assignment]
@@ -205,6 +209,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ExamineNodeResponse, _abc.Awaitable[_admin_pb2.ExamineNodeResponse]]:
         """Returns facts about one node's settings and machine, without secrets. Needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def GetLoad(
+        self,
+        request: _admin_pb2.GetLoadRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetLoadResponse, _abc.Awaitable[_admin_pb2.GetLoadResponse]]:
+        """Returns the current rates of the nodes, namespaces and shards. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def Init(

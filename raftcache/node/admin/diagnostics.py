@@ -1,12 +1,14 @@
-"""The admin calls that help to find the cause of a problem: the cluster's events, and the facts about one node. Neither
-needs a quorum.
+"""The admin calls that help to find the cause of a problem: the cluster's events and load, and the facts about one node.
+None needs a quorum.
 """
+
+from collections import defaultdict
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
 from raftcache.node.admin.event_replication import LIST_EVENTS, keeper_nodes
-from raftcache.node.admin.model import EXAMINE_NODE, NodeExamination
+from raftcache.node.admin.model import EXAMINE_NODE, LATEST_LOAD, ClusterLoad, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.telemetry.events import EventFilter, JournalEvent
@@ -14,7 +16,7 @@ from raftcache.telemetry.journal import BYTES_MAX, newest_lines
 
 
 class DiagnosticsAdmin:
-    """Serves the admin calls behind `raftcache events` and `raftcache doctor`."""
+    """Serves the admin calls behind `raftcache events`, `raftcache top` and `raftcache doctor`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -50,6 +52,23 @@ class DiagnosticsAdmin:
         if node not in self._node.require_engine().metadata.nodes:
             raise InvalidRequest(f"the cluster has no node {node}; `raftcache node list` names them")
         return await self._peers.call(node, EXAMINE_NODE, metrics)
+
+    async def load(self) -> ClusterLoad:
+        """Asks all nodes for their load in the last 5 s, and sums the rates of each shard and namespace. Nodes that do
+        not respond, or have just started, are left out.
+        """
+        metadata = self._node.require_engine().metadata
+        names = {each.number: name for name, each in metadata.namespaces.by_name.items()}
+        load = ClusterLoad({}, defaultdict(float), {name: defaultdict(float) for name in names.values()})
+        for node, window in (await self._peers.call_all(metadata.nodes, LATEST_LOAD, None)).items():
+            if window.figures:
+                load.nodes[node] = window.figures
+            for shard, rate in window.shards:
+                load.shards[shard] += rate
+            for namespace, what, rate in window.namespaces:
+                if namespace in names:
+                    load.namespaces[names[namespace]][what] += rate
+        return load
 
 
 def _decode_events(newest_first: list[str], metadata: ClusterMetadata) -> list[JournalEvent]:

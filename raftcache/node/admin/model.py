@@ -178,3 +178,31 @@ class NodeExamination:
 
 EXAMINE_NODE = Rpc(78, bool, NodeExamination, timeout_ms=1500)
 """Returns the facts about the receiver. If the request is True, its metrics are included."""
+
+
+@dataclass(slots=True)
+class LoadWindow:
+    """One node's load in its latest window of 5 s. It is empty until the first window has ended."""
+
+    figures: dict[str, float | None] = field(default_factory=dict)
+    """The node's rates, latencies and use of resources by name. A latency without samples is None."""
+    shards: list[tuple[int, float]] = field(default_factory=list)
+    """`(shard, requests per second)` for each replica that got requests."""
+    namespaces: list[tuple[int, str, float]] = field(default_factory=list)
+    """`(namespace number, what, rate per second)`, where `what` is hits, misses, evictions or expirations."""
+
+
+@dataclass(slots=True)
+class ClusterLoad:
+    """The current load of the nodes that have reported one, as `raftcache top` shows it."""
+
+    nodes: dict[NodeId, dict[str, float | None]]
+    """Each node's rates, latencies and use of resources by name."""
+    shards: dict[int, float]
+    """The requests per second of each shard that got any."""
+    namespaces: dict[str, dict[str, float]]
+    """The hits, misses, evictions and expirations per second, by the namespace's name. Rates of 0 are left out."""
+
+
+LATEST_LOAD = Rpc(75, None, LoadWindow, timeout_ms=1500)
+"""Returns the receiver's load in its latest window of 5 s."""

@@ -52,6 +52,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "namespace convert": ("pages --sharded", ExitCode.OK),
     "namespace drop": ("pages --yes", ExitCode.OK),
     "status": ("", ExitCode.OK),
+    "top": ("-n 2 --interval 1ms", ExitCode.OK),
     "events": ("", ExitCode.OK),
     "doctor": ("", ExitCode.OK),
     "support bundle": ("{directory}/bundle.tar.gz", ExitCode.OK),

@@ -71,6 +71,8 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         """The response to GetJob."""
         self.events: list[admin_pb2.ClusterEvent] = []
         """The response to ListEvents."""
+        self.load = admin_pb2.GetLoadResponse()
+        """The response to GetLoad."""
         self.held: threading.Event | None = None
         """If set, every call but GetCluster waits for this event."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
@@ -150,6 +152,9 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
 
     def ListEvents(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.ListEventsResponse(events=self.events), self.error)
+
+    def GetLoad(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: self.load, self.error)
 
     def GetJob(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.GetJobResponse(job=self.job), self.error)

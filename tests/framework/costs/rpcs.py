@@ -195,6 +195,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "KvService/ShardMap": {},
     "AdminService/GetCluster": {},
     "AdminService/ListEvents": {},
+    "AdminService/GetLoad": {},
     "AdminService/ExamineNode": {"metrics": True},
     "AdminService/Init": {"peer_addresses": ["127.0.0.1:1"]},
     "AdminService/JoinNode": {"peer_address": "no port"},

@@ -1,4 +1,4 @@
-"""The gRPC admin methods that list the cluster's events and examine a node."""
+"""The gRPC admin methods that list the cluster's events, report its load, and examine a node."""
 
 import json
 from dataclasses import asdict
@@ -18,8 +18,8 @@ _LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.W
 
 class DiagnosticsService:
     """Implements the gRPC admin methods for troubleshooting: `ListEvents`, which returns what has recently happened in
-    the cluster, and `ExamineNode`, which describes one node's settings and machine. It only converts protobuf messages
-    to and from the calls of `DiagnosticsAdmin`.
+    the cluster, `GetLoad`, which returns its current rates, and `ExamineNode`, which describes one node's settings and
+    machine. It only converts protobuf messages to and from the calls of `DiagnosticsAdmin`.
     """
 
     def __init__(self, admin: ClusterAdmin) -> None:
@@ -57,6 +57,25 @@ class DiagnosticsService:
         except RaftCacheError as error:
             return admin_pb2.ExamineNodeResponse(error=redact_keys(error.message))
         return admin_pb2.ExamineNodeResponse(facts=json.dumps(asdict(response.facts)), metrics=response.metrics)
+
+    async def get_load(self, _: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
+        """Returns the rates of the nodes, namespaces and shards in the last 5 s."""
+        load = await self._admin.diagnostics.load()
+        response = admin_pb2.GetLoadResponse(shard_requests_per_second=load.shards)
+        for node, figures in load.nodes.items():
+            response.nodes.add(
+                node=node,
+                operations_per_second=figures["operations_per_second"],
+                errors_per_second=figures["errors_per_second"],
+                request_p50_ms=figures["request_p50_ms"],
+                request_p99_ms=figures["request_p99_ms"],
+                fsync_p99_ms=figures["fsync_p99_ms"],
+                cpu_cores=figures["cpu_cores"],
+                connections=int(figures["connections"] or 0),
+            )
+        for name, rates in load.namespaces.items():
+            response.namespaces.add(name=name, **{f"{what}_per_second": rate for what, rate in rates.items()})
+        return response
 
 
 def events_message(events: list[JournalEvent], silent: list[str]) -> admin_pb2.ListEventsResponse:

@@ -81,6 +81,7 @@ RULES: Final = {
     "GetCluster": _MONITOR,
     "ListEvents": _MONITOR,
     "ExamineNode": _MONITOR,
+    "GetLoad": _MONITOR,
     "ListJobs": _MONITOR,
     "GetJob": _MONITOR,
     "LocateKey": _MONITOR,

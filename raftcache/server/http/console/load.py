@@ -18,6 +18,7 @@ from msgspec import Struct, structs
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import ReplicaId
+from raftcache.node.admin.model import LATEST_LOAD, LoadWindow
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.server.http.console.cluster import Document
@@ -83,6 +84,13 @@ class WindowedCounts(Generic[_Counted]):
             total.update(increase)
         return total
 
+    def latest_rates(self) -> dict[_Counted, float]:
+        """Returns the increase per second of each counter in the latest window."""
+        if not self._windows:
+            return {}
+        seconds, increase = self._windows[-1]
+        return {counted: count / seconds for counted, count in increase.items()}
+
     def rates(self) -> dict[_Counted, float]:
         """Returns the mean increase per second of each counter in the kept windows."""
         seconds = sum(each for each, _ in self._windows)
@@ -90,8 +98,8 @@ class WindowedCounts(Generic[_Counted]):
 
 
 class LoadRecorder:
-    """Records this node's rates, errors, latencies, resources and hot keys in windows of 5 s, and reports them to the
-    node that serves the console.
+    """Records this node's rates, errors, latencies, resources and hot keys in windows of 5 s, and reports them to the node
+    that serves the console or `raftcache top`.
     """
 
     def __init__(self, node: Node, metrics: Metrics, sampler: KeySampler, memory_used: Callable[[], int]) -> None:
@@ -111,6 +119,7 @@ class LoadRecorder:
         self._history: dict[str, deque[float | None]] = {}
         self._latest = NodeLoad()
         node.env.rpc.serve(CONSOLE_LOAD, self._report)
+        node.env.rpc.serve(LATEST_LOAD, self._latest_window)
 
     def end_window(self) -> None:
         """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If the process was
@@ -190,6 +199,11 @@ class LoadRecorder:
         before, self._offered = self._offered, {number: each.requests_received for number, each in replicas.items()}
         counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
         return [(shard, count / seconds) for shard, count in counts if count > 0]
+
+    def _latest_window(self, _: None) -> LoadWindow:
+        """Returns this node's load in the latest window of 5 s, for `raftcache top`."""
+        namespaces = [(*counted, rate) for counted, rate in self._activity.latest_rates().items()]
+        return LoadWindow(self._latest.node, self._latest.shards, namespaces)
 
     def _report(self, _: None) -> NodeLoad:
         """Serves the RPC with which the web console asks for this node's load: returns the latest window's figures and

@@ -57,7 +57,7 @@ OPERATORS = {"operator", "only-operate"}
 ADMITTED: dict[str, set[str]] = {
     name: admitted
     for names, admitted in (
-        ("GetCluster ListEvents ExamineNode ListJobs GetJob LocateKey GetAuthStatus", MONITORS),
+        ("GetCluster ListEvents ExamineNode GetLoad ListJobs GetJob LocateKey GetAuthStatus", MONITORS),
         ("JoinNode ReplaceNode RemoveNode ChangeReplicas SplitShard ChangeNodes CancelJob TransferLeader", OPERATORS),
         ("RecordRollingRestart RaiseFeatureLevel ChangeSetting", OPERATORS),
         ("CreateNamespace ChangeNamespace", OPERATORS | {"shop-admin"}),

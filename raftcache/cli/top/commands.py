@@ -1,0 +1,88 @@
+"""The command `raftcache top`, which polls a cluster for its load."""
+
+import itertools
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.terminal import red, redraw, terminal_size, wrap
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target, duration, target_options
+from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+from raftcache.cli.top.keyboard import wait_for_quit
+from raftcache.clock import SystemClock
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1 import admin_pb2
+
+
+@click.command()
+@target_options
+@output_option
+@click.option("--json", "as_json", is_flag=True, help="The same as -o json: one line for each sample.")
+@click.option(
+    "--interval", type=duration, metavar="DURATION", default="5s", show_default=True, help="Time between two samples."
+)
+@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="End after N samples.")
+def top(target: Target, output: str, as_json: bool, interval: float, count: int | None) -> None:
+    """Show live rates of nodes, namespaces and shards.
+
+    The numbers are those of each node's latest 5 seconds. A terminal is redrawn until you press q; a pipe gets one sample
+    after the other. The command goes on while nodes are down, and --timeout applies to each request.
+
+    \b
+    raftcache top
+    raftcache top -n 1
+    raftcache top --json | jq '.namespaces[] | {name, hit_ratio}'
+    """
+    from raftcache.cli.top.view import top_document, top_text
+
+    as_json = as_json or output == JSON
+    poller = LoadPoller(target)
+    for number in itertools.count(1):
+        screen = None if as_json or count == 1 else terminal_size()
+        try:
+            cluster, load = poller.poll()
+        except CliError as failure:
+            if number in (1, count) or failure.code != ExitCode.UNAVAILABLE:
+                raise
+            # Old rates must not stay on the screen as if they were current.
+            (redraw if screen else note)(wrap(failure.message, prefix=red("retrying: ")))
+        else:
+            document = top_document(cluster, load, SystemClock().wall_ms())
+            if as_json:
+                write_json("top", document)
+            else:
+                (click.echo if count == 1 else redraw)(top_text(cluster, document, screen.lines if screen else None))
+        if number == count or wait_for_quit(interval):
+            return
+
+
+class LoadPoller:
+    """Fetches a cluster's status and load again and again. It learns the addresses of all nodes, so it goes on when the
+    node that the user has named is down.
+    """
+
+    def __init__(self, target: Target) -> None:
+        self._target = target
+        self._endpoints = target.endpoints
+        self._cluster_id = 0
+
+    def poll(self) -> "tuple[admin_pb2.GetClusterResponse, admin_pb2.GetLoadResponse]":
+        """Returns the cluster's status and its current load. Raises: `CliError`."""
+        from raftcache.admin.v1 import admin_pb2
+        from raftcache.cli.cluster.status_view import without_closed_shards
+        from raftcache.cli.toolkit.admin_client import AdminClient
+
+        anywhere = replace(self._target, endpoints=self._endpoints)
+        with translate_errors(writes=False), AdminClient(anywhere, self._cluster_id) as admin:
+            cluster = admin.cluster()
+            load = admin.read("GetLoad", admin_pb2.GetLoadRequest(), admin_pb2.GetLoadResponse)
+        advertised = self._target.usable_addresses(node.client_address for node in cluster.nodes)
+        down = {node.client_address for node in cluster.nodes if not node.alive}
+        known = dict.fromkeys((*self._target.endpoints, *advertised))
+        self._endpoints = tuple(sorted(known, key=lambda address: address in down))
+        self._cluster_id = cluster.cluster
+        return without_closed_shards(cluster), load
