@@ -11,15 +11,12 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.cli.transfer.parts import CollectionPart, Element, StreamCounters, split_elements
+from raftcache.cli.transfer.parts import CollectionPart, StreamCounters, split_elements
 from raftcache.errors import Corruption
-from raftcache.gateway.redis.commands.collections.stream_arguments import format_id
-from raftcache.statemachine.collections.collection import Collection, decode_collection
-from raftcache.statemachine.collections.element_list import ElementList
-from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.collection import decode_collection
+from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.collections.pager import ReadOnlyPages
-from raftcache.statemachine.collections.sorted_set import SortedSet
-from raftcache.statemachine.collections.stream import EntryStream
+from raftcache.statemachine.collections.stream import EntryStream, format_id
 from raftcache.statemachine.model.collection_records import (
     PAGES,
     id_of_root,
@@ -117,7 +114,7 @@ def _parts_of(entry: KeyEntry, read_page: Callable[[int], bytes]) -> Iterator[Co
     """Yields the collection of the key `entry` in parts of bounded size. `read_page` returns its pages by number."""
     collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
     part = CollectionPart(entry.key, collection.value_type.name.lower())
-    for elements in split_elements(_elements_of(collection)):
+    for elements in split_elements(elements_of(collection, 0, collection.length())):
         if part.elements:
             part.more = True
             yield part
@@ -127,23 +124,3 @@ def _parts_of(entry: KeyEntry, read_page: Callable[[int], bytes]) -> Iterator[Co
         stream = EntryStream(collection)
         part.stream = StreamCounters(format_id(stream.last_id), stream.entries_added, format_id(stream.max_deleted_id))
     yield part
-
-
-def _elements_of(collection: Collection) -> Iterator[Element]:
-    """Yields the elements of a hash, set, list, sorted set or stream in order, as Redis commands write them."""
-    match collection.value_type:
-        case ValueType.HASH:
-            for fields, values in FieldMap(collection).chunks():
-                yield from map(list, zip(fields, values, strict=True))
-        case ValueType.SET:
-            for members, _ in FieldMap(collection).chunks():
-                yield from ([member] for member in members)
-        case ValueType.LIST:
-            for members in ElementList(collection).chunks(0, collection.length()):
-                yield from ([member] for member in members)
-        case ValueType.ZSET:
-            for members, scores in SortedSet(collection).chunks(0, collection.length()):
-                yield from ([member, b"%r" % score] for member, score in zip(members, scores, strict=True))
-        case _:
-            for entries in EntryStream(collection).chunks(0, collection.length()):
-                yield from ([format_id(entry_id), *fields] for entry_id, fields in entries)

@@ -90,3 +90,8 @@ class EntryStream:
         """
         for ids, values in self._tree.chunks(lo, hi, reverse=reverse):
             yield [(entry_id, decode_fields(values[at])) for at, entry_id in enumerate(ids)]
+
+
+def format_id(entry_id: bytes) -> bytes:
+    """Returns the 16-byte id of a stream entry as text, such as `5-1`."""
+    return b"%d-%d" % (int.from_bytes(entry_id[:8], "big"), int.from_bytes(entry_id[8:], "big"))

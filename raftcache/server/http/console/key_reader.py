@@ -19,10 +19,7 @@ from raftcache.node.node import Node
 from raftcache.server.http.console.text import abbreviated, printable
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
-from raftcache.statemachine.collections.element_list import ElementList
-from raftcache.statemachine.collections.field_map import FieldMap
-from raftcache.statemachine.collections.sorted_set import SortedSet
-from raftcache.statemachine.collections.stream import EntryStream
+from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.model.footprint import collection_footprint, footprint
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import ValueType
@@ -132,7 +129,7 @@ class KeyReader:
         pages, elements = LeaderPages(reader, entry, request.namespace), []
         lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)
         shown_bytes = 0
-        for label, content in _elements_of(decode_collection(entry.root, pages, 0), lo, hi):
+        for label, content in _labeled_elements(decode_collection(entry.root, pages, 0), lo, hi):
             elements.append((abbreviated(label, ELEMENT_BYTES_MAX), abbreviated(content, ELEMENT_BYTES_MAX)))
             shown_bytes += min(len(label), ELEMENT_BYTES_MAX) + min(len(content), ELEMENT_BYTES_MAX)
             if shown_bytes >= VALUE_BYTES_MAX or pages.read_bytes >= READ_BYTES_MAX:
@@ -165,27 +162,12 @@ def _summary_of(entry: KeyEntry) -> KeySummary:
     )
 
 
-def _elements_of(collection: Collection, lo: int, hi: int) -> Iterator[tuple[bytes, bytes]]:
+def _labeled_elements(collection: Collection, lo: int, hi: int) -> Iterator[tuple[bytes, bytes]]:
     """Yields the elements of a collection at the positions `[lo, hi)`, each as a label and its content. The label is a
     hash's field, a sorted set's score, a stream's id, and otherwise the position.
     """
-    match collection.value_type:
-        case ValueType.HASH:
-            for fields, values in FieldMap(collection).chunks(lo, hi):
-                yield from zip(fields, values, strict=True)
-        case ValueType.ZSET:
-            for members, scores in SortedSet(collection).chunks(lo, hi):
-                yield from zip([repr(each).removesuffix(".0").encode() for each in scores], members, strict=True)
-        case ValueType.STREAM:
-            for entries in EntryStream(collection).chunks(lo, hi):
-                for entry_id, fields in entries:
-                    yield b"%d-%d" % divmod(int.from_bytes(entry_id), 1 << 64), b" ".join(fields)
-        case ValueType.SET:
-            yield from _numbered((members for members, _ in FieldMap(collection).chunks(lo, hi)), lo)
-        case _:
-            yield from _numbered(ElementList(collection).chunks(lo, hi), lo)
-
-
-def _numbered(chunks: Iterator[list[bytes]], first: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields each element of `chunks` after its position in decimal digits, counting from `first`."""
-    return ((b"%d" % at, each) for at, each in enumerate((each for chunk in chunks for each in chunk), first))
+    for position, (first, *rest) in enumerate(elements_of(collection, lo, hi), lo):
+        if collection.value_type is ValueType.ZSET:
+            yield rest[0].removesuffix(b".0"), first
+        else:
+            yield (first, b" ".join(rest)) if rest else (b"%d" % position, first)

@@ -36,11 +36,6 @@ def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
     raise CommandError(_INVALID_ID)
 
 
-def format_id(entry_id: bytes) -> bytes:
-    """Returns the 16-byte id of a stream entry as text, such as `5-1`."""
-    return b"%d-%d" % ID_PARTS.unpack(entry_id)
-
-
 def shifted_id(entry_id: bytes, distance: int) -> bytes:
     """Returns the stream id `entry_id` plus `distance`, with the id taken as one 128-bit number. The sum must be a
     valid id.

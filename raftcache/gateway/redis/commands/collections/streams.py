@@ -13,7 +13,6 @@ from raftcache.gateway.redis.commands.collections.stream_arguments import (
     AddOptions,
     ReadOptions,
     check_entry,
-    format_id,
     keys_of_xread,
     parse_id,
     parse_interval,
@@ -41,7 +40,7 @@ from raftcache.gateway.redis.protocol.replies import (
     keyword,
     text,
 )
-from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, StreamEntry
+from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, StreamEntry, format_id
 from raftcache.statemachine.model.results import ValueType
 
 BLOCK_ENTRIES_MAX: Final = 100
