@@ -82,7 +82,8 @@ def choose_staying(
 
     `down` are the nodes whose voters do not respond now, and `gone` the nodes that have long been unusable. `held` has
     each node's number of replicas. The choice avoids, in this order: lost nodes, shared failure domains, nodes that are
-    down, nodes that are leaving the cluster, a change of the leader, and nodes with many replicas.
+    down, nodes that are leaving the cluster, a change of the leader, and nodes with many replicas. A node is lost if it
+    is in `gone`, or is both down and leaving the cluster.
     """
     voters = [placed.node for placed in shard.voters()]
     leaving = {node for node in voters if metadata.nodes[node].state is NodeState.LEAVING}

@@ -96,8 +96,8 @@ class CacheProtocol:
                 self._end(delegation, "unavailable")  # A newer node has said something that may concern the copies.
 
     def take_requests(self) -> list[CacheRequest]:
-        """Returns the requests to send now, in order: acknowledgements, fetches, and the requests for time that are
-        due.
+        """Removes and returns the requests to send now, in their order. They report dropped keys, fetch keys, or ask to
+        use cached copies for longer. It also gives up a shard's copies if none was read for `UNUSED_SECONDS_MAX`.
         """
         now = self._store.now()
         for delegation in list(self._by_id.values()):

@@ -51,8 +51,9 @@ class CachedSlots:
         return self._is_confirmed and self.recorded == self.inherited.union(slots)
 
     def propose(self, slots: Iterable[Slot], delegation_ms: int, done: Callable[[], None]) -> None:
-        """Proposes to replace the replicated list by `slots` and the `inherited` ones. The next leader will delay
-        writes to them for at least `delegation_ms`. `done` is called after a success or a failure.
+        """Proposes a log entry that lists the slots whose keys clients may cache: `slots`, and those that clients of
+        earlier leaders may still cache. The next leader will delay writes to them for at least `delegation_ms`. `done`
+        is called after success or failure.
         """
         assert not self.is_proposing, f"shard {self._shard} proposes two lists of cached slots at once"
         proposed = self.inherited.union(slots)

@@ -176,7 +176,9 @@ class CachingClient:
             usage.unsent_bytes += unsent_bytes
 
     def may_connect(self, clients_max: int) -> bool:
-        """Returns whether the node, which allows `clients_max` caching clients, has a place for this one."""
+        """Returns whether this client may connect to a node that allows `clients_max` caching clients. With access
+        control, its user may take only four fifths of the places that other users leave.
+        """
         return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
 
     def may_fetch(self, copies_max: int) -> bool:

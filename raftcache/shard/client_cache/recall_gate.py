@@ -251,7 +251,10 @@ class RecallGate:
         self._pending.reply(write.request, refusal, self._machine.shard)
 
     def tick(self, now_ns: int) -> None:
-        """Forgets the writes that have timed out or were refused long ago, and lets `take_ready` check all others."""
+        """Among the writes that wait for clients to drop cached keys, forgets those that are answered already, for
+        example by a timeout. The next `take_ready` checks whether the others may proceed. It also stops expecting
+        retries of writes that were refused at least `RETRY_EXPECTED_NS` ago.
+        """
         for write in [write for write in self._waiting.values() if write.request.replied]:
             self._forget(write)
         for slot in [slot for slot in self._refused_waits if self._refused_until_ns[slot] <= now_ns]:

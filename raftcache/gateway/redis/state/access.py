@@ -101,7 +101,9 @@ class ClientAccess:
         return True
 
     def _on_checked(self) -> None:
-        """Lets the connection continue after the check of its password, or after a delay if the check was refused."""
+        """Resumes the connection at once if its password was checked, whether right or wrong. If it remains unchecked,
+        for example because too many checks were waiting, the connection resumes after `RETRY_SECONDS`.
+        """
         if self._authorizer.is_ready(self._connection.login):
             self._resume()
         else:
