@@ -62,8 +62,8 @@ class LocalCache:
         return self._store.stats()
 
     def close(self) -> None:
-        """Stops answering reads, and gives all copies back so that no writer waits for them. It blocks for at most half
-        a second, and may be called again.
+        """Stops answering reads, and tells the nodes that nothing is cached here, so that no write waits for this
+        client. It blocks for at most half a second, and may be called again.
         """
         self._is_closed = True
         self._store.disable()

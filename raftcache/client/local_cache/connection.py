@@ -29,13 +29,13 @@ from raftcache.errors import ConfigError, Overloaded, PermissionDenied, Unauthen
 from raftcache.v1.cache_pb2 import CacheResponse
 
 WANTED_MAX: Final = 8192
-"""The most keys that wait for the thread to fetch them. Further ones are fetched at their next miss."""
+"""The most keys that wait to be fetched from one node. Beyond it, the oldest are skipped until their next miss."""
 RETRY_SECONDS: Final = 1.0
 """How long a node is not dialed again after it could not be reached, or has refused the stream."""
 IDLE_SECONDS_MAX: Final = 15.0
 """The stream and its thread end when nothing was cached from the node for this long."""
 CLOSE_SECONDS: Final = 0.5
-"""How long a closing client waits for the nodes to take its copies back."""
+"""How long a closing client may take to tell the nodes that it has dropped its cached keys."""
 
 _REASONS: Final = {Overloaded.reason: "limit", Unauthenticated.reason: "denied", PermissionDenied.reason: "denied"}
 
@@ -50,8 +50,8 @@ class _PolledStream(StreamState):
 
 
 class CacheConnection:
-    """Fetches copies of keys from one node, and gives them back when the node asks. It does so in a background thread,
-    which runs only while it is needed.
+    """Fetches keys from one node into the client's cache, and drops them when the node asks. It does so in a background
+    thread, which runs only while it is needed.
     """
 
     def __init__(self, core: ClientCore, endpoint: str, store: CopyStore, lock: threading.Lock) -> None:
@@ -88,7 +88,7 @@ class CacheConnection:
             self._running.release()  # The system has no thread left, or the interpreter is shutting down.
 
     def begin_close(self) -> None:
-        """Has the background thread give all copies back to the node, and then end."""
+        """Has the background thread drop all keys cached from the node, tell the node so, and end. It does not wait."""
         self._close_by = self._store.now() + CLOSE_SECONDS
         self._wake()
 
@@ -98,7 +98,7 @@ class CacheConnection:
             self._running.release()
 
     def _wake(self) -> None:
-        """Interrupts the background thread's wait for the network, unless that was done since it last looked."""
+        """Interrupts the background thread's wait for the network, unless such an interruption is pending already."""
         waker = self._waker
         if waker is not None and not self._is_woken:
             self._is_woken = True
@@ -108,7 +108,9 @@ class CacheConnection:
     # --- The background thread ----------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Serves streams to the node until the cache is idle or closed, or the node cannot be used."""
+        """Runs the background thread, which fetches keys from the node and drops them on request. It replaces a broken
+        stream, and returns when the cache is idle or closed, or the node cannot be used.
+        """
         try:
             woken, self._waker = socket.socketpair()
             with woken, self._waker:
@@ -122,15 +124,15 @@ class CacheConnection:
             self._running.release()
 
     def _back_off(self, reason: str) -> None:
-        """Stops fetching from the node for `RETRY_SECONDS`. Reads of its keys count as misses for `reason` meanwhile."""
+        """Stops fetching from the node for `RETRY_SECONDS`. The statistics list resulting misses under `reason`."""
         self._failures += 1
         self._failure = (reason, self._store.now() + RETRY_SECONDS)
         self._wanted.clear()
 
     def _serve_stream(self, woken: socket.socket) -> bool:
-        """Dials the node, and serves one stream until it ends. Returns whether to open another at once, which tells
-        the node that the copies of this one are gone. `woken` becomes readable when another thread has work for this
-        one.
+        """Connects to the node, runs one `Cache` stream until it ends, and drops the keys cached through it. Returns
+        True if a working stream broke: the caller should then open another at once, to tell the node that the keys are
+        dropped. `woken` becomes readable when another thread has work for this one.
 
         Raises: `OSError` if the node cannot be reached; `ConfigError` if credentials or certificates cannot be read.
         """

@@ -13,13 +13,15 @@ from raftcache.net.http2.grpc_wire import CACHE_LIST_KEYS_MAX
 from raftcache.v1.cache_pb2 import CacheHello, CacheRequest, CacheResponse
 
 FETCHES_MAX: Final = 4096
-"""The most fetches of one shard that await their response."""
+"""The most keys of one shard that a client has asked to cache without a response yet."""
 EXTENSIONS_PER_GRANT: Final = 3.2
-"""How often a delegation is extended within the time of one grant: by default every 0.5 s, so two may be lost."""
+"""How many times within one granted period a client asks to use its cached keys for longer. By default that is every
+0.5 s, so two requests may be lost.
+"""
 UNUSED_SECONDS_MAX: Final = 30.0
-"""The delegation of a shard that was not read for this long is released, so that its Raft group can quiesce."""
+"""A client stops caching a shard's keys if it has read none for this long, so that the Raft group can quiesce."""
 RECALLED_SECONDS: Final = 1.0
-"""How long a recalled key is not fetched again. It is the leader's shortest cooldown."""
+"""How long a key is not fetched again after the leader had it dropped for a write. The leader would refuse so long."""
 
 
 class CacheProtocol:
@@ -33,12 +35,12 @@ class CacheProtocol:
         self._by_id: dict[int, HeldDelegation] = {}
         self._by_shard: dict[int, HeldDelegation] = {}
         self._refusals: dict[int, tuple[str, float]] = {}
-        """Why the last delegation of a shard has ended, and from when another may be asked for."""
+        """For each shard, why the node last forbade caching its keys, and from when the client may ask again."""
         self._outbox: list[CacheRequest] = []
 
     def hello(self, token: bytes) -> CacheRequest:
-        """Returns the first request of a new stream, which frees the copies of the last one. `token` must be 16 new
-        random bytes.
+        """Drops all keys cached from the node, and returns the first request of a new stream, which tells the node so.
+        `token` identifies the stream, and must be 16 new random bytes.
         """
         self.end_all("unavailable")
         self._outbox, self._token = [], token
@@ -46,7 +48,9 @@ class CacheProtocol:
         return CacheRequest(hello=hello)
 
     def fetch(self, key: bytes, shard: int) -> None:
-        """Queues a request for a copy of `key`, which lies in `shard`, unless it has one or the node would refuse."""
+        """Queues a request to cache `key`, which lies in `shard`. It queues none if the key is cached or requested
+        already, too many requests await a response, or the node has just refused the whole shard.
+        """
         store, now = self._store, self._store.now()
         delegation = self._by_shard.get(shard)
         if delegation is None:
@@ -121,7 +125,9 @@ class CacheProtocol:
         return min([delegation.extend_at for delegation in self._by_id.values()], default=math.inf)
 
     def end_all(self, reason: str) -> None:
-        """Drops all copies from this node, and queues the requests that tell it. Reads of them will miss for `reason`."""
+        """Drops all keys cached from this node, and queues the requests that tell it so. The statistics list the
+        resulting misses under `reason`.
+        """
         for delegation in list(self._by_id.values()):
             self._end(delegation, reason)
 
@@ -140,7 +146,9 @@ class CacheProtocol:
         self._outbox.append(request)
 
     def _end(self, delegation: HeldDelegation, reason: str) -> None:
-        """Stops using the copies of `delegation` for good, and then queues the request that tells its leader."""
+        """Gives up `delegation`, the right to cache keys of one shard: drops those keys, and queues the request that
+        tells the shard's leader. The statistics list the resulting misses under `reason`.
+        """
         delegation.until = -math.inf
         del self._by_id[delegation.id], self._by_shard[delegation.shard]
         for key in [*sorted(delegation.keys), *delegation.fetching]:

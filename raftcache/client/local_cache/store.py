@@ -19,16 +19,16 @@ from typing import Any, Final, Literal
 from raftcache.client.model.results import CacheStats, Entry
 
 COPY_OVERHEAD_BYTES: Final = 800
-"""The memory of one copy beyond the bytes of its key and value."""
+"""The memory that one cached key takes beyond the bytes of its key and value."""
 NOTE_BYTES: Final = 208
-"""The memory of what the store remembers about one key without a copy."""
+"""The memory that it takes to remember why one key is not cached, and when it may be fetched."""
 NOTES_PERCENT: Final = 20
-"""The share of a cache's memory that is set aside for such notes."""
+"""The share of a cache's memory that is set aside for remembering why keys are not cached."""
 NOTES_MAX: Final = 1 << 17
 SECOND_MISS_SECONDS: Final = 10.0
-"""A key gets a copy if it is missed twice within this time. Copies of colder keys would mostly delay their writers."""
+"""A key is cached if it is missed twice within this time. Caching colder keys would mostly delay their writers."""
 UNREAD_SECONDS_MAX: Final = 60.0
-"""A copy that was not read for this long is dropped, so that its leader can give another client one."""
+"""A cached key is dropped if it was not read for this long, so that it stops counting against the node's limits."""
 MADV_WIPEONFORK: Final = 18
 """The flag of madvise(2), since Linux 4.14, for which Python has no name."""
 SECOND_CHANCES_MAX: Final = 16
@@ -42,14 +42,14 @@ class HeldDelegation:
         self.id = number
         self.shard = shard
         self.until = -math.inf
-        """The copies may be served before this time."""
+        """Reads may be answered from the shard's cached keys before this time, in seconds on the cache's clock."""
         self.keys: set[bytes] = set()
         self.fetching: dict[bytes, float] = {}
-        """The keys whose fetch has no response yet, each with a time before it was sent."""
+        """The keys that were requested and have no response yet, each with the time at which it was queued."""
         self.to_fetch: list[bytes] = []
         self.dropped: list[bytes] = []
         self.read: deque[bytes] = deque()
-        """The keys whose copies have `is_read` set. The reading threads append to it."""
+        """The keys that were read from the cache since `take_read` last returned them. Reading threads append to it."""
         self.reports_reads = False
         self.used_at = self.extend_at = now
         self.extend_every = 0.25
@@ -65,7 +65,7 @@ class _Copy:
         self.entry = entry
         self.delegation = delegation
         self.until: float | None = None
-        """For a key with a TTL, the time at which the copy ends."""
+        """For a key with a TTL, the time from which this cached entry may no longer be used."""
         self.expires_at = math.inf if entry is None else asked_at + entry.ttl
         self.is_read = False
         """Whether the copy was read since `read_at`."""
@@ -111,7 +111,9 @@ class CopyStore:
     """The keys that one client has cached, within a limit on memory, and why it has not cached others."""
 
     def __init__(self, bytes_max: int, now: Callable[[], float]) -> None:
-        """Creates an empty store. `now` returns the seconds of a monotonic clock that counts a suspended machine."""
+        """Creates an empty store. `now` returns the seconds of a monotonic clock that keeps running while the machine
+        is suspended.
+        """
         self.now = now
         self._is_enabled = _flag_cleared_by_fork()
         self.copy_bytes_max = bytes_max * (100 - NOTES_PERCENT) // 100
@@ -128,7 +130,9 @@ class CopyStore:
         self._notes_max = min(NOTES_MAX, (bytes_max - self.copy_bytes_max) // NOTE_BYTES // 2 + 1)
 
     def lookup(self, key: str | bytes) -> Entry | Literal[False] | None:
-        """Returns the newest entry of `key`, None if the key is absent, or False if the cache does not know."""
+        """Returns the current entry of `key` from the cache, None if the key is known not to exist in the cluster, or
+        False for a cache miss.
+        """
         copy = self._by_text.get(key) if type(key) is str else self._copies.get(key) if type(key) is bytes else None
         if copy is None or not self._is_enabled[0]:
             return False
@@ -151,7 +155,9 @@ class CopyStore:
         self._is_enabled[0] = 0
 
     def on_miss(self, key: bytes) -> bool:
-        """Counts a read of `key` that went to the cluster, by its reason. Returns whether to fetch a copy now."""
+        """Counts a cache miss of `key` under its cause, and returns whether to fetch the key into the cache now. A new
+        key is fetched at its second miss within `SECOND_MISS_SECONDS`.
+        """
         now, copy = self.now(), self._copies.get(key)
         if copy is not None:
             is_lapsed = -math.inf < copy.delegation.until <= now
@@ -177,8 +183,9 @@ class CopyStore:
         return copy is not None and copy.until is not None and self.now() >= copy.until
 
     def add(self, key: bytes, entry: Entry | None, delegation: HeldDelegation, valid_ms: int) -> None:
-        """Stores the copy of `key` that was fetched under `delegation`, and evicts others to make space. Unless
-        `valid_ms` is 0, the copy ends so long after it was asked for.
+        """Caches `entry`, which was requested under `delegation`, and evicts other keys to make space. None means that
+        `key` does not exist. An entry too large for the cache is dropped. Unless `valid_ms` is 0, the entry may be used
+        only for that long after it was requested.
         """
         asked_at = delegation.fetching.pop(key)
         copy = _Copy(key, entry, delegation, asked_at)
@@ -198,7 +205,7 @@ class CopyStore:
             self._by_text[key.decode()] = copy
 
     def _evict_one(self) -> None:
-        """Drops the copy that was read least recently. Its key must then be missed twice to get another."""
+        """Drops roughly the least recently read key from the cache. It must be missed twice to be cached again."""
         for _ in range(SECOND_CHANCES_MAX):
             oldest = next(iter(self._copies.values()))
             if not oldest.is_read:
@@ -209,14 +216,14 @@ class CopyStore:
         self._evictions += 1
 
     def drop(self, key: bytes) -> None:
-        """Removes the copy of `key` if there is one, and queues the message that tells its leader."""
+        """Removes `key` from the cache if it is there, and queues the message that tells the leader of its shard."""
         copy = self._copies.get(key)
         if copy is not None:
             self.remove(key, copy.delegation)
             copy.delegation.dropped.append(key)
 
     def remove(self, key: bytes, delegation: HeldDelegation) -> None:
-        """Removes the copy of `key` if it was fetched under `delegation`, without telling its leader."""
+        """Removes `key` from the cache if it was fetched under `delegation`, without telling its shard's leader."""
         if key in delegation.keys:
             delegation.keys.remove(key)
             self._bytes -= self._copies.pop(key).size()

@@ -22,32 +22,36 @@ class CachedSlots:
     """
 
     def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
-        """Reads the list that earlier leaders have left in `ownership`. The grace period begins at `elected_ns`, which
-        must not lie before this leader's election.
+        """Reads from `ownership` in which slots, and for how long, clients of earlier leaders may still cache keys.
+        That time counts from `elected_ns`, which must not lie before this leader's election.
         """
         self.inherited = decode_slots(ownership.cached_slots)
-        """The slots in which clients of earlier leaders may serve copies. It is emptied after the grace period."""
+        """The slots whose keys clients of earlier leaders may still cache. It is emptied when their time is up."""
         self.recorded: set[Slot] = set()
-        """The slots that this leader has recorded, and in which it may therefore grant copies."""
+        """The slots that this leader has listed in the log as cached. It lets clients cache keys only in these."""
         self.is_proposing = False
         self.has_failed = False
-        """Whether a proposal has failed since the last tick. Another at once could be refused in a busy loop."""
+        """Whether proposing the list of cached slots has failed since the last tick. A retry waits for the next."""
         self._is_confirmed = not self.inherited
-        """Whether the log's last record is known to have exactly the slots `recorded`."""
+        """Whether the log's latest list of cached slots is known to equal `recorded`."""
         self._inherited_ms = ownership.delegation_ms
         self._grace_ends_ns = elected_ns + ownership.delegation_ms * MS
         self._shard = ownership.shard
         self._proposals = proposals
 
     def tick(self, now_ns: int) -> None:
-        """Resets `has_failed`, and empties `inherited` if no client of an earlier leader can still use its cache."""
+        """Allows a failed proposal of the list of cached slots to be retried. Once no client of an earlier leader can
+        still use its cache, it forgets the slots of those clients, so that writes stop waiting for them.
+        """
         self.has_failed = False
         if now_ns >= self._grace_ends_ns:
             self.inherited.clear()
             self._inherited_ms = 0
 
     def is_exactly(self, slots: Iterable[Slot]) -> bool:
-        """Returns whether the replicated list certainly has `slots`, the `inherited` ones, and no others."""
+        """Returns whether the replicated list of slots with cached keys is known to consist of exactly `slots` and the
+        slots that clients of earlier leaders may still cache.
+        """
         return self._is_confirmed and self.recorded == self.inherited.union(slots)
 
     def propose(self, slots: Iterable[Slot], delegation_ms: int, done: Callable[[], None]) -> None:

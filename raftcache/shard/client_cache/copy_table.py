@@ -20,19 +20,27 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.time_budget import WorkBudget
 
 HOLDERS_MAX: Final = 256
-"""The most clients with a copy of one key. Recalling so many takes the leader about 10 ms."""
+"""The most clients that may cache one key. Asking so many to drop it takes the leader about 10 ms."""
 RECALL_KEYS_MAX: Final = 4096
-"""The most keys in one recall. With the longest keys, it has half the 4 MiB that gRPC clients accept by default."""
+"""The most keys that one message asks a client to drop from its cache. With the longest keys, the message has half the
+4 MiB that gRPC clients accept by default.
+"""
 RECALLS_PER_TICK: Final = 8192
-"""The most copies that the leaders of one node recall between two ticks, which takes about 10 ms."""
+"""The most cached copies that one node asks clients to drop key by key between two ticks, which takes about 10 ms.
+Beyond it, a client must drop all its keys of the shard.
+"""
 FREED_COPY_WORK_BYTES: Final = 256
-"""What freeing one copy counts for in the work of a turn."""
+"""What forgetting one cached key of one client costs in the work budget of an event-loop iteration."""
 COOLDOWN_NS_MIN: Final[int] = 1_000 * MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * MS
-"""A key's cooldown doubles if it is recalled again within this time after the last one has ended."""
+"""After a write to a cached key, no client may cache it for a period, its cooldown. The cooldown doubles if the key is
+cached and written again within this time after the last cooldown has ended.
+"""
 COOLDOWNS_MAX: Final = 65_536
-"""The most cooldowns that the leaders of one node remember, in about 20 MB. Beyond it, the oldest are forgotten."""
+"""For how many written keys one node remembers when clients may cache them again, in about 20 MB. Beyond it, a shard
+forgets its oldest.
+"""
 
 
 class _KeyHolders:
@@ -43,30 +51,34 @@ class _KeyHolders:
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
         self.delegations: list[Delegation] = []
-        """The delegations whose copies no `RecallNotice` has named."""
+        """One record for each client that has or has requested the key, and got no request to drop it by name."""
         self.is_recalled = False
         """Whether all clients were asked to drop the key. No other gets a copy until they have."""
         self.unacknowledged = 0
-        """The number of copies that were recalled, and may still be in use."""
+        """The number of clients that were asked to drop the key, and may still be using it."""
 
 
 class CopyTable:
     """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
 
     def __init__(self, totals: CacheTotals, wake: Callable[[], None]) -> None:
-        """Creates an empty table. It calls `wake` when it needs a call of `free_some`."""
+        """Creates an empty table. `wake` must schedule a call of `free_some`, which cleans up after the clients that
+        have stopped caching.
+        """
         self._wake = wake
         self.delegations: dict[CachingClient, Delegation] = {}
         self.slots: dict[Slot, int] = {}
-        """The number of keys with copies in each slot that has any."""
+        """The number of keys that clients cache or have requested, in each slot that has any."""
         self.version = 0
-        """A number that rises whenever a waiting write may have become free to go."""
+        """A number that rises whenever a write that waits for clients to drop its keys may be able to proceed."""
         self.unfreed: deque[Delegation] = deque()
-        """The delegations that were removed, and whose copies `free_some` has yet to take out of the table."""
+        """The records of clients that have stopped caching, and whose keys `free_some` has yet to remove."""
         self._totals = totals
         self._holders: dict[tuple[int, bytes], _KeyHolders] = {}
         self._cooldowns: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
-        """The end and the length of the last cooldown of recently recalled keys, in nanoseconds, oldest first."""
+        """For recently written keys, the end and the length of the last period in which no client may cache them, in
+        nanoseconds, oldest first.
+        """
 
     def has_copies(self, namespace: int, key: bytes) -> bool:
         """Returns whether any client may have `key` in its cache, or has asked for it."""
@@ -147,21 +159,25 @@ class CopyTable:
                 delegation.client.notify(delegation.id, notice)
 
     def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
-        """Records that the client of `delegation` has dropped the keys of all its recalls up to `number`."""
+        """Records that the client of `delegation` has obeyed all requests to drop cached keys, up to and including the
+        one with the sequence number `number`.
+        """
         while delegation.recalls and delegation.recalls[0].number <= number:
             delegation.client.judge_recall(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
             self._free_oldest_recall(delegation)
 
     def _free_oldest_recall(self, delegation: Delegation) -> None:
-        """Takes the keys that the client of `delegation` was first asked to drop out of the table."""
+        """Removes the oldest open request that the client of `delegation` drop cached keys, and records that this
+        client no longer has them.
+        """
         for key in delegation.recalls.popleft().keys:
             holders = self._holders[delegation.namespace, key]
             holders.unacknowledged -= 1
             self._on_dropped(delegation, key, holders)
 
     def end(self, delegation: Delegation, reason: str, now_ns: int) -> None:
-        """Asks the client of `delegation` to drop all its copies of the shard, and gives it no more time. The copies
-        count until the client confirms that, or its time runs out.
+        """Asks the client of `delegation` to drop all its cached keys of the shard, and stops extending its right to
+        use them. Writes to those keys still wait until the client confirms, or that right expires.
         """
         if not delegation.is_ending:
             delegation.is_ending = True
@@ -170,7 +186,9 @@ class CopyTable:
                 self.remove(delegation, now_ns)
 
     def remove(self, delegation: Delegation, now_ns: int) -> None:
-        """Forgets `delegation`, whose client certainly serves its copies no more, and queues those for `free_some`."""
+        """Forgets `delegation`, a client's right to cache keys of the shard. Call it only when the client can no longer
+        use them, or this leader writes no more. The keys count as cached until `free_some` removes them.
+        """
         if delegation.client.delegations.pop(delegation.id, None) is not None:
             del self.delegations[delegation.client]
             delegation.is_ending = True
@@ -181,7 +199,9 @@ class CopyTable:
                 self._wake()
 
     def free_some(self, budget: WorkBudget) -> None:
-        """Takes the copies of removed delegations out of the table until `budget` is spent."""
+        """Forgets which keys were held by clients that have stopped caching, so that writes no longer wait for them.
+        When `budget` is spent, it schedules another call for the rest.
+        """
         while self.unfreed and not budget.spent():
             delegation = self.unfreed[0]
             if delegation.recalls:
@@ -219,7 +239,9 @@ class CopyTable:
             self._totals.cooldowns -= 1
 
     def close(self, now_ns: int) -> None:
-        """Tells all clients to drop their copies, and forgets them at once, because this leader proposes no more."""
+        """Tells all clients to drop their cached keys of the shard, and forgets them without waiting for confirmation.
+        That is safe only if no client caches any, or this leader proposes no more writes.
+        """
         for delegation in list(self.delegations.values()):
             self.end(delegation, "unavailable", now_ns)
             self.remove(delegation, now_ns)

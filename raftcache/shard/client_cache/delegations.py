@@ -25,16 +25,16 @@ RETRY_MS: Final = {
     "disabled": 5_000,
     "unavailable": 200,
 }
-"""Each reason for which a client gets no copy, with the usual time after which it may ask again."""
+"""Each reason for which a client may not cache a key, with the usual time after which it may ask again."""
 CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
 NODE_UNSENT_BYTES_MAX: Final = 32 << 20
-"""No copies are made while this many bytes wait to be sent to all caching clients of the node."""
+"""Requests to cache a key are refused while this many bytes in all wait to be sent to the node's caching clients."""
 SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * MS
-"""A recall counts as slow if its acknowledgement takes longer than this, which is some tens of plain writes."""
+"""A client counts as slow if it takes longer to confirm that it has dropped keys. Some tens of writes take as long."""
 SLOW_RECALLS_MAX: Final = 2
-"""After so many slow recalls in a row, a client loses its copies. A single one may be a garbage collection."""
+"""A client that is slow to drop keys so many times in a row must stop caching. Once may be a garbage collection."""
 SLOW_PENALTY_NS: Final[int] = 60_000 * MS
-"""How long a slow client gets no copies."""
+"""How long a client may cache nothing from this node after it was repeatedly slow to drop keys."""
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ class RefusalNotice:
 
     key: bytes | None
     reason: str
-    """A key of `RETRY_MS`."""
+    """Why the client is refused, such as "written" or "limit". `RETRY_MS` lists all reasons."""
     retry_ms: int
 
 
@@ -86,9 +86,9 @@ class CacheUsage:
     def __init__(self) -> None:
         self.clients = 0
         self.copies = 0
-        """The copies that clients have or have asked for, including those whose recall is not acknowledged."""
+        """The number of keys that clients may still cache or have requested. A key counts once for each client."""
         self.fetches = 0
-        """The requests for copies that wait in the leaders' queues."""
+        """The number of requests to cache a key that wait in the leaders' queues."""
         self.unsent_bytes = 0
         """The bytes of the values and messages that wait to be sent."""
 
@@ -100,11 +100,11 @@ class CacheTotals(CacheUsage):
         super().__init__()
         self.by_user: dict[UserId, CacheUsage] = {}
         self.cooldowns = 0
-        """The keys of which the leaders remember a recent recall."""
+        """The number of recently written keys for which the leaders remember when clients may cache them again."""
         self.recalls = 0
         self.recalls_in_tick = 0
         self.revocations = 0
-        """How many delegations have run out while they had copies."""
+        """How often a client's right to cache keys of a shard has expired before it had given them all up."""
         self.refusals: dict[str, int] = dict.fromkeys(RETRY_MS, 0)
 
 
@@ -129,7 +129,7 @@ class CachingClient:
         self._user_usage = totals.by_user.setdefault(user, CacheUsage())
         self._has_user = user != NO_USER
         self.penalty_until_ns = 0
-        """Until this time the client gets no copies, because it was slow to acknowledge recalls."""
+        """Until this time the client may cache nothing, because it was repeatedly slow to drop keys when asked."""
         self._slow_recalls = 0
         self._judged_ns = 0
         self._totals = totals
@@ -163,7 +163,9 @@ class CachingClient:
             self._send(notices)
 
     def count_unsent(self, size: int) -> None:
-        """Adds `size`, which may be negative, to the bytes that wait to be sent to this client and to all clients."""
+        """Adds `size`, which may be negative, to the counts of unsent bytes of this client, its user and the node. It
+        does nothing once the client has disconnected.
+        """
         if self.is_connected:
             self.count(unsent_bytes=size)
 
@@ -182,7 +184,10 @@ class CachingClient:
         return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
 
     def may_fetch(self, copies_max: int) -> bool:
-        """Returns whether this client may cache another key, if the node gives out at most `copies_max` copies."""
+        """Returns whether this client may cache another key, if all clients of the node may cache `copies_max`
+        together. One client may take a quarter of that and, with access control, its user four fifths of what other
+        users leave.
+        """
         own, by_user, total = [max(of.copies, of.fetches) for of in (self.usage, self._user_usage, self._totals)]
         return 4 * own < copies_max and self._has_share(by_user=by_user, total=total, limit=copies_max)
 
@@ -199,13 +204,15 @@ class CachingClient:
         return 5 * by_user < 4 * (limit - total + by_user) if self._has_user else total < limit
 
     def on_disconnected(self) -> None:
-        """Notes that the client's stream has ended. Its copies still count, because it may not know that yet."""
+        """Notes that the client's stream has ended. Writes to its cached keys still wait, because it may not have
+        noticed, and may go on answering reads from its cache.
+        """
         self.count_unsent(-self.usage.unsent_bytes)
         self.is_connected = False
 
     def judge_recall(self, *, sent_ns: int, now_ns: int) -> None:
-        """Records how long the client took to drop the copies that it was asked to drop at `sent_ns`. If it was slow
-        several times in a row, `penalty_until_ns` is set. Requests that overlap count once.
+        """Records how long the client took to obey a request, sent at `sent_ns`, to drop cached keys. If it was slow
+        `SLOW_RECALLS_MAX` times in a row, it may cache nothing for `SLOW_PENALTY_NS`. Requests that overlap count once.
         """
         if sent_ns >= self._judged_ns:
             self._judged_ns = now_ns
@@ -224,13 +231,15 @@ class Delegation:
         self.namespace = namespace
         self.namespace_name = namespace_name
         self.expires_ns = 0
-        """From this time on, the client certainly serves none of the copies."""
+        """From this time on, the client certainly answers no reads of the shard from its cache."""
         self.is_ending = False
-        """Whether the client was told to drop all copies, or has done so. It gets no more time and no more copies."""
+        """Whether the client was told to drop all keys of the shard, or has done so. This right is then never extended,
+        and covers no further keys.
+        """
         self.keys: dict[bytes, int] = {}
-        """The keys that the client has or has asked for. The value is 0 once the copy was sent, and until then the
-        number of the fetch.
+        """The keys that the client caches or has requested. Each maps to the leader's number for the pending request,
+        or to 0 once its entry was sent.
         """
         self.recalls: deque[RecallNotice] = deque()
-        """The recalls that are not acknowledged, oldest first."""
+        """The requests to drop cached keys that the client has not acknowledged, oldest first."""
         self.recalls_sent = 0

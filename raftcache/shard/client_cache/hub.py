@@ -20,9 +20,11 @@ from raftcache.time_budget import WorkBudget
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
 NAMESPACE_SUSPENSION_NS: Final[int] = 15_000 * MS
-"""How long a suspended namespace gets no copies. It outlasts the timeouts of a change of the cluster metadata."""
+"""How long clients may cache no key of a namespace after `suspend_namespace` has told them to drop all. It outlasts the
+timeouts of a change of the cluster metadata.
+"""
 FETCH_BYTES_PER_TURN: Final = 1 << 20
-"""The work that all leaders may spend on copies in one event-loop iteration: 256 small keys, or one large value."""
+"""The work that a node may spend on caching clients in one event-loop iteration: 256 small keys, or a large value."""
 
 
 @dataclass(slots=True)
@@ -57,7 +59,7 @@ class ClientCacheHub:
         self._on_keys_read = on_keys_read
         self._budget = WorkBudget(self._clock, FETCH_BYTES_PER_TURN)
         self._suspended_until_ns: dict[int, int] = {}
-        """Until when each of these namespaces gets no delegations on this node."""
+        """Until when this node's clients may cache no key of a namespace, by the number of the namespace."""
         self._busy: dict[CacheLeader, None] = {}
         self._to_flush: dict[CachingClient, None] = {}
 
@@ -72,7 +74,8 @@ class ClientCacheHub:
         previous_token: bytes,
     ) -> CachingClient:
         """Registers a caching client of `user` under its secret `token`. `send` gets the messages for it, each with the
-        number of its delegation. The copies that the client had under `previous_token` count as dropped.
+        id of the delegation (the right to cache one shard's keys) that it concerns. `previous_token` names the client's
+        last stream, whose cached keys now count as dropped.
 
         Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
         """
@@ -110,8 +113,8 @@ class ClientCacheHub:
             self.update(delegation, update, is_first=True)
 
     def update(self, delegation: Delegation, update: DelegationUpdate, *, is_first: bool = False) -> None:
-        """Handles a client's message about one of its delegations: it may give copies up, ask for more of them, and ask
-        for time. `is_first` says that the delegation is new.
+        """Handles a client's message about `delegation`, its right to cache keys of one shard. The message may report
+        dropped or read keys, request keys, and extend or give up that right. `is_first` says that the right is new.
         """
         leader, now_ns = self.leaders[delegation.shard], self._clock.monotonic_ns()
         if not leader.is_current:
@@ -133,7 +136,7 @@ class ClientCacheHub:
             self._context.ready_queue.schedule_turn()
 
     def end_all(self, client: CachingClient, reason: str) -> None:
-        """Asks `client` to drop all its cached copies, and gives it no more time for them."""
+        """Asks `client` to drop all keys cached from this node, and stops extending its right to use them."""
         for delegation in list(client.delegations.values()):
             self.leaders[delegation.shard].copies.end(delegation, reason, self._clock.monotonic_ns())
 
@@ -154,8 +157,8 @@ class ClientCacheHub:
         return leader if leader is not None and leader.is_current else None
 
     def suspend(self, replica: Replica) -> bool:
-        """Asks all clients to drop their cached copies of the shard that `replica` leads, and grants no new ones for a
-        while. Returns whether none is left. Call it repeatedly until it does.
+        """Asks all clients to drop their cached keys of the shard that `replica` leads, and lets them cache none for a
+        while. Returns True once no client can have any. Call it repeatedly until then.
         """
         now_ns = self._clock.monotonic_ns()
         if not replica.is_clock_synced:
@@ -207,7 +210,9 @@ class ClientCacheHub:
                 self._context.ready_queue.schedule_turn()
 
     def _advance(self, leader: CacheLeader) -> None:
-        """Lets one leader continue what waits for the caches of clients. An error stops or rebuilds only its replica."""
+        """Lets `leader` continue its waiting writes, requests to cache keys, and leader transfer. An error is not
+        raised, but stops or rebuilds that leader's replica.
+        """
         try:
             if leader.advance(self._clock.monotonic_ns(), self._budget):
                 self._busy[leader] = None

@@ -43,17 +43,19 @@ from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult, Ke
 from raftcache.time_budget import WorkBudget
 
 CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
-"""The share of a duration that a client may count on its own clock: 0.8 <= (1 - 0.11) / (1 + 0.11)."""
+"""The share of a period granted by the leader for which a client may use its cache. The rest allows each of their
+clocks to drift by 11 %: 0.8 <= (1 - 0.11) / (1 + 0.11).
+"""
 VALUE_BYTES_MAX: Final = 1 << 20
-"""The largest value that gets copies. A recall waits behind the values that were sent before it."""
+"""The largest value that clients may cache. A request to drop keys waits behind the values sent before it."""
 TTL_MS_MIN: Final = 1_000
-"""A key that expires sooner gets no copies."""
+"""Clients may not begin to cache a key whose remaining TTL is shorter than this."""
 FETCH_WORK_BYTES: Final = 4096
-"""What one fetch counts for in the work of a turn, besides its value."""
+"""What one request to cache a key costs in the work budget of an event-loop iteration, besides its value."""
 SHRINK_EVERY_NS: Final[int] = 60_000 * MS
-"""The interval at which slots without copies are removed from the record of cached slots."""
+"""How often a leader removes the slots in which clients cache nothing from the replicated list of cached slots."""
 SUSPENSION_NS: Final[int] = 2_000 * MS
-"""How long a leader grants no delegations after it has ended all of them for a split or a leader transfer."""
+"""How long clients may cache no key of a shard after they were told to drop all for a split or a leader transfer."""
 TRANSFER_WAIT_NS: Final[int] = 200 * MS
 """How long a leader transfer waits for clients to drop their copies, and then again for the log to record that."""
 
@@ -80,7 +82,7 @@ class _Extension:
     """The client's clock when it asked."""
     arrived_ns: int
     recalls_sent: int
-    """The number of the last recall that the client must acknowledge first."""
+    """The number of the last request to drop keys that the client must acknowledge before this one is granted."""
 
 
 @dataclass(slots=True)
@@ -119,10 +121,10 @@ class CacheLeader:
         self._is_confirming = False
         self._fetches: deque[_QueuedFetch] = deque()
         self._unrecorded: list[_QueuedFetch] = []
-        """The fetches that wait until the log has recorded their slots."""
+        """The requests to cache a key that wait until the key's slot is in the replicated list of cached slots."""
         self._fetch_count = 0
         self._record_at_ns = 0
-        """No slots are added to the record before this time, so that there is at most one entry per tick."""
+        """The replicated list of cached slots does not grow before this time, to log at most one entry per tick."""
         self._shrink_at_ns = elected_ns + SHRINK_EVERY_NS
         self._suspended_until_ns = 0
         self._start_transfer: Callable[[], None] | None = None
@@ -161,8 +163,8 @@ class CacheLeader:
     # --- Delegations --------------------------------------------------------------------------------------------------
 
     def admit(self, delegation: Delegation, now_ns: int) -> str:
-        """Lets a client begin to cache keys of the shard and returns "", or returns the reason why it may not.
-        `delegation` is the record of that right. The client may use it only after `extend` has granted it time.
+        """Registers `delegation`, a client's right to cache keys of the shard, and returns "", or returns why it is
+        refused. The client may answer reads from its cache only after a request to `extend` has been granted too.
         """
         reason = "limit" if delegation.client in self.copies.delegations else self._reason_against(delegation, now_ns)
         if not reason:
@@ -189,8 +191,9 @@ class CacheLeader:
         return "written" if self.gate.expects_end_of(delegation, now_ns) else ""
 
     def extend(self, delegation: Delegation, extend_at: float, now_ns: int, *, is_first: bool) -> None:
-        """Queues a client's request to use its cached copies for longer. `extend_at` is the client's clock reading,
-        which the response repeats. The first request of a delegation does not wait for the next tick.
+        """Queues a client's request to use its cached keys for longer, or tells it to drop them if it may no longer
+        cache. `extend_at` is the client's clock reading, which the response repeats. Requests are usually handled at
+        the next tick, but one that `is_first` for `delegation` does not wait for it.
         """
         if reason := self._reason_against(delegation, now_ns):
             self.copies.end(delegation, reason, now_ns)
@@ -200,8 +203,9 @@ class CacheLeader:
             self._confirm_leadership(now_ns)
 
     def _confirm_leadership(self, now_ns: int) -> None:
-        """Starts a linearizable read, whose success proves that this replica still led after the queued requests for
-        time had arrived. Requests of clients that owe an acknowledgement stay queued.
+        """Starts a linearizable read to prove that this replica still leads, unless such a read is running. Its success
+        grants the clients' queued requests to use their caches for longer. A request stays queued while its client has
+        not acknowledged an earlier request to drop keys.
         """
         if self._is_confirming:
             return
@@ -220,7 +224,9 @@ class CacheLeader:
             self._context.ready_queue.add(self.replica)
 
     def _on_confirmed(self, extensions: list[_Extension], reply: Reply) -> None:
-        """Grants the requests for time in `extensions`, if `reply` proves that this replica was still the leader."""
+        """Lets the clients in `extensions` use their cached keys for longer, if `reply`, the outcome of a linearizable
+        read, proves that this replica was still the leader.
+        """
         self._is_confirming = False
         if isinstance(reply.result, RaftCacheError) or not self.is_current:
             return
@@ -243,7 +249,9 @@ class CacheLeader:
     # --- Copies -------------------------------------------------------------------------------------------------------
 
     def fetch(self, delegation: Delegation, key: bytes, now_ns: int) -> None:
-        """Refuses or queues a client's request for a copy of `key`. Once it is queued, writes of the key notice it."""
+        """Refuses or queues a client's request to cache `key`. A write of the key cancels a request that is still
+        queued. It ignores a repeat of a queued request, and a client that was told to drop all keys of the shard.
+        """
         if delegation.is_ending or delegation.keys.get(key):
             return
         client, namespace, slot = delegation.client, delegation.namespace, slot_of(key)
@@ -266,7 +274,8 @@ class CacheLeader:
             self._wake()
 
     def _serve_fetches(self, now_ns: int, budget: WorkBudget) -> None:
-        """Responds to the queued requests for copies whose part of the log is applied, until `budget` is spent.
+        """Responds to clients' queued requests to cache a key, until `budget` is spent. Each request waits until all
+        entries that were in the log at its arrival are applied.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -286,8 +295,8 @@ class CacheLeader:
             budget.charge(FETCH_WORK_BYTES + machine.table.work_bytes - before_bytes)
 
     def _send_copy(self, fetch: _QueuedFetch, now_ns: int) -> str:
-        """Reads the key of `fetch`, and returns the reason why the client may not cache it. If there is none, it returns
-        "" and sends the copy, or keeps the request until the log has recorded its slot.
+        """Sends a client the entry that it has asked to cache and returns "", or returns why it may not cache it. If
+        the key's slot is not yet in the replicated list of cached slots, it postpones `fetch` and also returns "".
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -326,7 +335,7 @@ class CacheLeader:
                 self.slots.propose(slots, self._duration_ms, self._retry_unrecorded)
 
     def _retry_unrecorded(self) -> None:
-        """Queues the requests for copies again that have waited for the log to record their slots."""
+        """Requeues requests to cache a key that waited for its slot to enter the replicated list of cached slots."""
         self._fetches.extendleft(reversed(self._unrecorded))
         self._unrecorded = []
         self._wake()
@@ -334,8 +343,9 @@ class CacheLeader:
     # --- Progress -----------------------------------------------------------------------------------------------------
 
     def advance(self, now_ns: int, budget: WorkBudget) -> bool:
-        """Continues the writes, the requests for copies and the leader transfer that need wait no longer. Returns
-        whether any still wait, so that it must be called again after the node's next event.
+        """Continues, where possible, the writes and the leader transfer that wait for clients to drop cached keys, and
+        the requests to cache keys. Returns whether any still wait, and so need another call after the node's next
+        event.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -354,8 +364,8 @@ class CacheLeader:
         return self._has_waiting_work()
 
     def tick(self, now_ns: int) -> None:
-        """Forgets the copies of clients whose time has run out, starts to grant time to those that have asked, and
-        removes slots without copies from the replicated list when that is due.
+        """Forgets the clients whose right to cache keys of the shard has expired, and starts to extend it for those
+        that have asked. From time to time, it removes unused slots from the replicated list of slots with cached keys.
         """
         copies = self.copies
         for delegation in list(copies.delegations.values()):
@@ -394,7 +404,9 @@ class CacheLeader:
         self._wake()
 
     def _advance_transfer(self, start: Callable[[], None], now_ns: int) -> None:
-        """Calls `start` once the clients have dropped their copies and the log says so, or that has taken too long."""
+        """Calls `start`, which transfers the leadership, if the clients have dropped their cached keys and the log says
+        so, or if that has failed or taken too long. Otherwise it must be called again.
+        """
         waited_ns = now_ns - self._transfer_asked_ns
         if (self.copies.delegations or self.copies.unfreed) and waited_ns < TRANSFER_WAIT_NS:
             return

@@ -31,9 +31,13 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, slot_of
 from raftcache.statemachine.operations import OptimisticCommit
 
 SESSION_WAIT_NS: Final[int] = 20 * MS
-"""How long a write may wait with its sequence number. At 50,000 writes a second, a session's window lasts so long."""
+"""How long a write that can hold up others, as in a session, waits for clients to drop its keys before it is refused
+for a retry. At 50,000 writes a second, a session's window of sequence numbers lasts so long.
+"""
 RETRY_EXPECTED_NS: Final[int] = 1_000 * MS
-"""For how long the keys of a refused write get no new copies, so that its next attempt finds none."""
+"""After a write was refused because its keys were cached, no client may begin to cache keys of their slots for this
+long, so that its retry can succeed.
+"""
 _NEVER: Final = 1 << 61
 
 
@@ -47,7 +51,7 @@ class _WaitingWrite:
         self.refuse_at_ns = _NEVER
         self.slots: list[Slot] = []
         self.cached_keys: list[bytes] = []
-        """The written keys that had copies when they were last checked."""
+        """The written keys that clients may still have in their caches."""
         self.awaits_grace = False
         self.order: tuple[int, Slot] | None = None
         """The namespace and the slot within which the write must keep its order, or None if it need not."""
@@ -69,7 +73,9 @@ class RecallGate:
         slots: CachedSlots,
         wake: Callable[[], None],
     ) -> None:
-        """Creates the gate without waiting writes. It calls `wake` when it has some, and needs calls of `take_ready`."""
+        """Creates the gate. It calls `wake` whenever it delays a write. Its owner must then keep calling `take_ready`
+        to get the writes that may proceed.
+        """
         self._clock = env.clock
         self._observer = env.observer
         self._pending = pending
@@ -81,12 +87,16 @@ class RecallGate:
         self._resumed = 0
         self._waiting_by_slot: dict[Slot, int] = {}
         self._blocked_orders: set[tuple[int, Slot]] = set()
-        """The `order` of each waiting write that is not resumed."""
+        """The namespaces and slots in which a write that must keep its order waits. Later ones wait behind it."""
         self._refused_until_ns: dict[Slot, int] = {}
         self._refused_waits: dict[Slot, tuple[int, bool]] = {}
-        """For the metrics, since when writes to a slot have been refused, and whether for the grace period."""
+        """For the metrics, since when the refused writes to a slot have waited, and whether for the clients of an
+        earlier leader.
+        """
         self._namespace_write: tuple[WrittenNamespaces, int] | None = None
-        """The last write of whole namespaces that had to wait, and until when they get no new delegations."""
+        """The last write of whole namespaces, such as a flush, that had to wait, and until when clients may not cache
+        their keys.
+        """
         self._checked_version = 0
         self._check_at_ns = _NEVER
 
@@ -124,7 +134,8 @@ class RecallGate:
 
     def sets_aside(self, request: Request) -> bool:
         """Returns False if the write `request` may enter the log now. Otherwise it asks the clients to drop the written
-        keys from their caches, takes the write over, and returns True.
+        keys from their caches, and returns True. The gate then keeps the write until `take_ready` returns or refuses
+        it.
         """
         resumed = self._waiting.get(request) if self._resumed else None
         if resumed is not None:
@@ -176,7 +187,7 @@ class RecallGate:
         return True
 
     def _add(self, write: _WaitingWrite) -> None:
-        """Adds `write` to the waiting writes, and schedules the next check of them."""
+        """Adds `write` to those that wait for clients to drop cached keys, and schedules the next check of them."""
         self._waiting[write.request] = write
         for slot in write.slots:
             self._waiting_by_slot[slot] = self._waiting_by_slot.get(slot, 0) + 1
@@ -185,7 +196,9 @@ class RecallGate:
         self._wake()
 
     def _forget(self, write: _WaitingWrite, *, is_retried: bool = False) -> None:
-        """Removes `write` from the waiting writes. Unless it `is_retried`, the metrics get the time that it waited."""
+        """Removes `write` from those that wait for clients to drop cached keys. It reports the wait to the metrics,
+        unless `is_retried` says that the write is being refused, and its sender will repeat it.
+        """
         del self._waiting[write.request]
         self._resumed -= write.is_resumed
         for slot in write.slots:
@@ -199,7 +212,8 @@ class RecallGate:
 
     def take_ready(self, now_ns: int) -> list[Request]:
         """Returns, oldest first, the waiting writes whose keys no client caches any more. The caller must put them at
-        the front of the leader's queue. Writes that have waited too long for their session are refused.
+        the front of the leader's queue. Writes that may wait only briefly, such as those of a session, are refused with
+        `RecallPending` when that time is up.
         """
         # Writes that were resumed earlier must leave the queue first, or these would overtake them.
         if self._resumed or (now_ns < self._check_at_ns and self._checked_version == self._copies.version):
@@ -241,7 +255,9 @@ class RecallGate:
         return in_grace_period or any(each.client in copies.delegations for each in affected)
 
     def _refuse(self, write: _WaitingWrite, now_ns: int) -> None:
-        """Refuses a waiting write with `RecallPending`, and keeps clients from caching its keys until its retry."""
+        """Answers a write that waits for clients to drop cached keys with `RecallPending`, which asks for a retry. For
+        `RETRY_EXPECTED_NS`, no client may begin to cache a key of its slots.
+        """
         self._forget(write, is_retried=True)
         self._refused_waits.setdefault(write.slots[0], (write.since_ns, write.awaits_grace))
         for slot in write.slots:
@@ -264,7 +280,9 @@ class RecallGate:
         self._check_at_ns = now_ns
 
     def take_all(self) -> list[Request]:
-        """Removes and returns all waiting writes, including those that `take_ready` has returned already."""
+        """Removes and returns all writes that were delayed because clients cached their keys, including those that are
+        back in the leader's queue but not yet in the log.
+        """
         writes = list(self._waiting.values())
         for write in writes:
             self._forget(write)
