@@ -90,9 +90,9 @@ def save(
     raftcache backup save s3://bucket/cache before-upgrade --rate 20MB
     raftcache backup save ./backups --resume
     """
-    from raftcache.cli.backup.restore import verify_backup
     from raftcache.cli.backup.retention import BackupSeries
     from raftcache.cli.backup.save import report_success, save_backup
+    from raftcache.cli.backup.schedule import NAME_PREFIX
     from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 
     if name is not None and not _NAME.fullmatch(name):
@@ -105,8 +105,10 @@ def save(
             archive = _find_backup(location, name, complete=False)
         else:
             archive = BackupArchive(location, name) if name else series.archive_at(SystemClock().wall_ms())
+        # The scheduler trusts its complete backups, including one that an operator has resumed.
+        reads_back = keep is not None or archive.name.startswith(NAME_PREFIX)
         try:
-            manifest = save_backup(archive, target, resume=resume, bytes_per_second=rate)
+            manifest = save_backup(archive, target, resume=resume, verify=reads_back, bytes_per_second=rate)
         except (CliError, RaftCacheError, ArchiveError, KeyboardInterrupt):
             with suppress(RaftCacheError, ArchiveError):
                 if not archive.manifest().complete:
@@ -114,8 +116,6 @@ def save(
                         f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` continues it"
                     )
             raise
-        if keep is not None:
-            verify_backup(archive, bytes_per_second=rate)
         try:
             report_success(target, manifest)
         except (CliError, RaftCacheError) as error:

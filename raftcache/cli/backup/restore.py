@@ -47,19 +47,33 @@ REQUEST_KEYS_MAX = 1_000
 RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
 """The current name of each cluster setting that a backup of release 0.3.0 holds under another one."""
 
+BlockCallback = Callable[[BackupManifest, BackupShardHeader, Columns], None]
+"""A function that receives a block of a backup's records, with the backup's manifest and the header of the block's shard."""
 
-def verify_backup(
-    archive: BackupArchive,
-    on_block: Callable[[BackupManifest, BackupShardHeader, Columns], None] | None = None,
-    *,
-    bytes_per_second: int = 0,
-) -> BackupManifest:
+
+def verify_backup(archive: BackupArchive, on_block: BlockCallback | None = None) -> BackupManifest:
     """Reads a whole backup, checks its slots, checksums and hashes, and returns its manifest. Several threads pass each block
-    of records to `on_block`. `bytes_per_second` limits the rate; 0 means no limit.
+    of records to `on_block`.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
     manifest = complete_manifest(archive)
+    verify_files(archive, manifest, on_block)
+    return manifest
+
+
+def verify_files(
+    archive: BackupArchive,
+    manifest: BackupManifest,
+    on_block: BlockCallback | None = None,
+    *,
+    bytes_per_second: int = 0,
+) -> None:
+    """Reads the files of a backup that `manifest` names, and checks their checksums and hashes. Several threads pass each
+    block of records to `on_block`. `bytes_per_second` limits the rate; 0 means no limit.
+
+    Raises: `Corruption`, `ArchiveError`.
+    """
     archive.read_auth(manifest)
     progress = TransferProgress(f"verifying {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
 
@@ -70,7 +84,6 @@ def verify_backup(
             progress.advance(records=len(keys), size=sum(map(len, keys + records)))
 
     progress.run([partial(verify, shard) for shard in manifest.shards.values()], threads=THREADS)
-    return manifest
 
 
 def complete_manifest(archive: BackupArchive) -> BackupManifest:

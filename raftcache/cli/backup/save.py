@@ -22,6 +22,7 @@ from crc32c import crc32c
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.restore import decode_saved_table
 from raftcache.auth.table import AuthTable
+from raftcache.cli.backup.restore import verify_files
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
@@ -41,12 +42,14 @@ writes in this time.
 
 
 def save_backup(
-    archive: BackupArchive, target: Target, *, resume: bool = False, bytes_per_second: int = 0
+    archive: BackupArchive, target: Target, *, resume: bool = False, verify: bool = False, bytes_per_second: int = 0
 ) -> BackupManifest:
     """Copies the shards and the users of the cluster `target` into `archive`, and returns the completed manifest.
 
-    `resume` continues an unfinished backup. `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`,
-    `RaftCacheError`, `ArchiveError`.
+    `resume` continues an unfinished backup. With `verify`, the backup is read back before it is marked as complete, and
+    deleted if it is damaged. `bytes_per_second` limits the rate; 0 means no limit.
+
+    Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
     with AdminClient(target) as admin:
         cluster = admin.cluster()
@@ -73,8 +76,28 @@ def save_backup(
         if failed or split:
             cluster = _cluster_after_splits(target, manifest.cluster, split)
     with AdminClient(target, manifest.cluster) as admin:
-        archive.finish(manifest, _read_auth_table(admin))
+        auth = _read_auth_table(admin)
+    if verify:
+        finish_verified(archive, manifest, auth, bytes_per_second=bytes_per_second)
+    else:
+        archive.finish(manifest, auth)
     return manifest
+
+
+def finish_verified(
+    archive: BackupArchive, manifest: BackupManifest, auth: AuthTable, *, bytes_per_second: int = 0
+) -> None:
+    """Adds the users `auth` to a backup whose shards are saved, reads it back, and only then marks it as complete. So
+    neither a restore nor the retention takes it for a good one earlier.
+
+    Raises: `Corruption` after deleting an unfinished backup that is damaged; `ArchiveError`.
+    """
+    try:
+        archive.finish(manifest, auth, partial(verify_files, archive, bytes_per_second=bytes_per_second))
+    except Corruption:
+        if not archive.manifest().complete:
+            archive.delete()
+        raise
 
 
 def report_success(target: Target, manifest: BackupManifest) -> None:

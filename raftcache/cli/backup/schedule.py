@@ -4,6 +4,7 @@
 
 Rules of this file:
 - The scheduler has no state of its own. The stored backups say what is left to do, so it may be killed at any moment.
+- A scheduled backup is marked as complete only after it has been verified.
 - No failure of the cluster or the store ends it. It tries again, and the cluster raises the alert if that takes too long.
 """
 
@@ -11,7 +12,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from raftcache.cli.backup.restore import verify_backup
 from raftcache.cli.backup.retention import BackupSeries
 from raftcache.cli.backup.save import report_interval, report_success, save_backup
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -19,7 +19,7 @@ from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.clock import SystemClock
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import RaftCacheError
 from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest
 
@@ -76,20 +76,16 @@ class BackupScheduler:
 
     def back_up(self) -> tuple[BackupArchive, BackupManifest]:
         """Makes sure that a verified backup has begun since one was last due, and returns it. It reports that backup to
-        the cluster, and deletes the old ones. A backup that turns out damaged is deleted, so the next call starts anew.
+        the cluster, and deletes the old ones. A new backup that is damaged is deleted, so the next call starts anew.
 
         Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
         """
         rate = self._schedule.bytes_per_second
         report_interval(self._target, self._schedule.interval_ms)
         archive = self._choose_archive()
-        try:
-            if not (exists := archive.exists()) or not archive.manifest().complete:
-                save_backup(archive, self._target, resume=exists, bytes_per_second=rate)
-            manifest = verify_backup(archive, bytes_per_second=rate)
-        except Corruption:
-            archive.delete()
-            raise
+        if not (exists := archive.exists()) or not archive.manifest().complete:
+            save_backup(archive, self._target, resume=exists, verify=True, bytes_per_second=rate)
+        manifest = archive.manifest()
         report_success(self._target, manifest)
         self._series.delete_old(manifest, keep=self._schedule.keep)
         return archive, manifest

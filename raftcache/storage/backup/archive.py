@@ -18,7 +18,7 @@ import fnmatch
 import os
 import secrets
 import threading
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
@@ -127,9 +127,13 @@ class BackupArchive:
                 manifest.shards[head.shard] = saved
                 self._write(MANIFEST, manifest.encode())
 
-    def finish(self, manifest: BackupManifest, auth: AuthTable) -> None:
+    def finish(
+        self, manifest: BackupManifest, auth: AuthTable, verify: Callable[[BackupManifest], None] | None = None
+    ) -> None:
         """Stores the users, roles and tokens `auth`, removes the files of abandoned attempts, and marks the backup as
         complete. An unfinished shard counts as abandoned: it was split, and the new shards were saved instead.
+
+        `verify` is called with the final manifest before that is stored. If it raises, the backup stays unfinished.
 
         Raises: `Corruption` if a slot is missing or saved twice, or if a part in the manifest is missing or has the wrong
         size.
@@ -154,6 +158,9 @@ class BackupArchive:
             f"auth-{digest[:8]}.json", digest, auth.enabled, len(auth.users), len(auth.roles), len(auth.tokens)
         )
         self._write(saved.file, data)
+        if verify is not None:
+            verify(replace(manifest, auth=saved, complete=True))
+            self._require_unchanged(manifest)
         manifest.auth, manifest.complete = saved, True
         self._write(MANIFEST, manifest.encode())
 

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -15,6 +16,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.errors import Corruption
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.processes.cluster import Cluster, running
 
@@ -127,6 +129,15 @@ def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: 
     assert "damaged" in restore(cluster, "hot", "x" * 64, ExitCode.FAILURE, damaged)
     command(cluster, "backup", "restore", damaged, "--into", "other", code=ExitCode.USAGE)
     assert before == namespaces(cluster)
+
+
+def test_a_damaged_save_is_never_the_newest_backup(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`save --keep` removes a backup that fails its verification, because a restore without a name would choose it."""
+    monkeypatch.setattr(BackupArchive, "read_shard", Mock(side_effect=Corruption("a wrong checksum")))
+    command(cluster, "backup", "save", tmp_path, "--keep", 1, code=ExitCode.FAILURE)
+    assert [] == BackupArchive.all_in(str(tmp_path))
 
 
 def test_a_name_that_is_taken_meanwhile_stays_with_its_owner(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
@@ -12,6 +13,7 @@ from fsspec.implementations.local import LocalFileSystem
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import schedule
 from raftcache.cli.backup.retention import BackupSeries
+from raftcache.cli.backup.save import finish_verified
 from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.target import Target
@@ -48,14 +50,16 @@ class ScheduledCluster:
     def sleep(self, seconds: float) -> None:
         self.now_ms += round(seconds * 1000)
 
-    def save(self, archive: BackupArchive, *_: object, resume: bool = False, **__: object) -> None:
+    def save(
+        self, archive: BackupArchive, *_: object, resume: bool = False, verify: bool = False, **__: object
+    ) -> None:
         manifest = (
             archive.manifest() if resume else archive.begin(cluster=self.cluster, settings={}, now_ms=self.now_ms)
         )
         (shard := Shard()).run(Put(b"k", b"v"))
         archive.save_shard(manifest, BackupSource(0, 0, self.now_ms), blocks_of(pack(shard.records)))
         self.during_save(archive)
-        archive.finish(manifest, AuthTable())
+        (finish_verified if verify else BackupArchive.finish)(archive, manifest, AuthTable())
 
     def run(self, backups: int) -> None:
         list(islice(self.scheduler.run(), backups))
@@ -117,6 +121,27 @@ def test_a_damaged_backup_is_not_reported_and_displaces_none(nightly: ScheduledC
     with pytest.raises(Corruption):
         nightly.scheduler.back_up()
     assert (good, [12, 27]) == (nightly.stored(), nightly.reported_hours)
+
+
+def test_an_unverified_backup_displaces_none(nightly: ScheduledCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scheduler is stopped while it reads a backup back, and is started again a day later."""
+    nightly.run(2)
+    nightly.sleep(24 * 3600)
+    with monkeypatch.context() as patch:
+        patch.setattr(BackupArchive, "read_shard", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            nightly.scheduler.back_up()
+    nightly.sleep(24 * 3600)
+    nightly.run(1)
+    assert ["02T030000Z", "04T030000Z"] == nightly.stored()
+
+
+def test_a_restart_does_not_delete_the_only_backup(nightly: ScheduledCluster) -> None:
+    """A file that the store does not show for a while must not cost the other files."""
+    archive, manifest = nightly.scheduler.back_up()
+    next(Path(archive.url).glob("auth-*")).unlink()
+    nightly.run(1)
+    assert manifest == archive.manifest()
 
 
 def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
