@@ -121,8 +121,10 @@ def save(
         except (CliError, RaftCacheError) as error:
             note(f"the backup is complete, but the cluster's metrics will not show it: {error.message}")
         _print_backup("saved", archive, manifest, output)
-        if keep is not None:
-            series.delete_old(manifest, keep=keep)
+        if keep is not None and not series.delete_old(manifest, keep=keep):
+            raise CliError(
+                "the backup is complete, but old ones are left", hint="check the right to delete in the store"
+            )
 
 
 @backup.command()

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest
 
 
@@ -45,16 +45,29 @@ class BackupSeries:
         own = [(archive, manifest) for archive, manifest in found if manifest.cluster == cluster]
         return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
 
-    def delete_old(self, verified: BackupManifest, *, keep: int) -> None:
+    def delete_old(self, verified: BackupManifest, *, keep: int) -> bool:
         """Deletes the backups that are older than the one with the manifest `verified`, except for the newest complete
         ones. `keep` is the number of backups that stay, including the verified one.
+
+        Returns whether all of them are gone. A backup that the store refuses to delete is reported and skipped.
         """
-        kept = 1
+        kept, all_deleted = 1, True
         for archive, manifest in self.backups_of(verified.cluster):
             if manifest.started_ms >= verified.started_ms:
                 continue
             if manifest.complete and kept < keep:
                 kept += 1
-            else:
-                archive.delete()
-                note(f"deleted {archive.url}")
+            elif not try_delete(archive):
+                all_deleted = False
+        return all_deleted
+
+
+def try_delete(archive: BackupArchive) -> bool:
+    """Deletes a backup, and returns whether the store has allowed that. It reports either outcome on standard error."""
+    try:
+        archive.delete()
+    except ArchiveError as error:
+        note(f"an old backup cannot be deleted: {error}")
+        return False
+    note(f"deleted {archive.url}")
+    return True

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from raftcache.cli.backup.retention import BackupSeries
+from raftcache.cli.backup.retention import BackupSeries, try_delete
 from raftcache.cli.backup.save import report_interval, report_success, save_backup
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
@@ -101,7 +101,7 @@ class BackupScheduler:
             if manifest.started_ms in self._schedule.period_of(now_ms):
                 return archive
             if not manifest.complete:
-                archive.delete()
+                try_delete(archive)
         archive = self._series.archive_at(now_ms)
         if archive.exists():
             raise CliError(f"{archive.url} belongs to another cluster: give each cluster a location of its own")

@@ -165,6 +165,20 @@ def test_a_backup_from_the_future_stops_none(nightly: ScheduledCluster) -> None:
     assert ["02T030000Z", "03T030000Z", "21T120000Z"] == nightly.stored()
 
 
+def test_a_store_that_refuses_deletions_still_gets_backups(
+    nightly: ScheduledCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The old backups are deleted once the store allows it again."""
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalFileSystem, "rm_file", Mock(side_effect=PermissionError))
+        for _ in range(4):
+            nightly.scheduler.back_up()
+            nightly.sleep(24 * 3600)
+    nightly.run(1)
+    assert [12, 36, 60, 84, 108] == nightly.reported_hours
+    assert ["04T120000Z", "05T120000Z"] == nightly.stored()
+
+
 def test_a_half_deleted_backup_is_not_complete(nightly: ScheduledCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """An interrupted deletion leaves an unfinished backup, and the next one spares files that are not a backup's."""
     archive, _ = nightly.scheduler.back_up()
