@@ -11,6 +11,10 @@ PART_BYTES_MAX = 256 << 10
 """The most bytes of elements in one part of a collection, unless the part has a single element. `PART_ELEMENTS_MAX`
 limits a part too. A node writes a part in a few milliseconds.
 """
+STRING_OVERHEAD_BYTES = 32
+"""What each string adds to the size of a part, besides its length. So a part of several elements has at most 8,192
+strings, which is half of the protobuf fields that a node accepts in one request.
+"""
 
 Element = list[bytes]
 """One element of a collection: a hash's field and value, a member of a set or a list, a sorted set's member and score,
@@ -58,8 +62,7 @@ def split_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
     part: list[Element] = []
     size = 0
     for element in elements:
-        # The constant stands for the encoding of a string, so that many empty ones are bounded too.
-        own = sum(8 + len(word) for word in element)
+        own = sum(STRING_OVERHEAD_BYTES + len(word) for word in element)
         if part and (len(part) == PART_ELEMENTS_MAX or size + own > PART_BYTES_MAX):
             yield part
             part, size = [], 0

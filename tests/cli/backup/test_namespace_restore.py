@@ -33,6 +33,7 @@ COLLECTIONS = [
         "elements": [[f"{at}-1", "f", "v" * 300] for at in range(30)],
         "last_id": "99-0",
     },
+    {"key": "wide", "type": "stream", "elements": [[f"{at}-1", *"fv" * 500] for at in range(20)]},
     {"key": "emptied", "type": "stream", "elements": [], "last_id": "7-7", "entries_added": 3, "max_deleted_id": "5-0"},
     {"key": "small", "type": "hash", "elements": [["b", ""], ["a", "1"]]},
 ]
