@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.exits import CliError, ExitCode, interrupt_on_termination
 from raftcache.cli.toolkit.options import Decorated, Target, parse_seconds, size, target_options
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 from raftcache.clock import SystemClock
@@ -315,7 +315,7 @@ def _restore_namespace(
     """Restores `namespace` from the backup `name`, or from the newest one, under the name `into`, and prints the result."""
     from raftcache.cli.backup.namespace_restore import restore_namespace
 
-    with _translate_archive_errors():
+    with interrupt_on_termination(), _translate_archive_errors():
         archive = _find_backup(location, name, complete=True)
         keys, expired = restore_namespace(archive, target, name=namespace, into=into, bytes_per_second=rate)
     if output == JSON:

@@ -5,13 +5,14 @@
 Rules of this file:
 - The keys are written as a client writes them, so they get new revisions, and nothing else in the cluster changes.
 - The new name appears last, after the checksums of all that was read have matched. So clients see all keys or none.
-- Each run has a temporary namespace of its own, so two runs cannot mix their keys.
+- Each attempt has a temporary namespace of its own, so two runs cannot mix their keys.
+- A write to a collection cannot be repeated safely. So if a node fails during one, the restore starts again.
 """
 
 import math
 import secrets
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NoReturn
@@ -33,12 +34,14 @@ from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.client.model.ops import Operation, put
 from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
-from raftcache.errors import RaftCacheError
+from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 
 TEMPORARY_MARK = ".restoring-"
+ATTEMPTS_MAX = 3
+"""How often the restore of a namespace starts before it gives up on failing nodes. Each attempt may write all keys."""
 
 
 def restore_namespace(
@@ -61,23 +64,39 @@ def restore_namespace(
     if is_pinned(saved.number):
         shards = [shard for shard in shards if shard.head.owns(pinned_slot(saved.number))]
     records = sum(shard.head.records for shard in shards)
-    progress = TransferProgress(f"restoring {name}", records, bytes_per_second=bytes_per_second)
-    keys = (key for shard in shards for key in read_namespace(archive, shard, saved.number, progress))
-    with AdminClient(target) as admin:
-        temporary = _create_temporary_namespace(admin, saved, into)
-        try:
-            with open_client(replace(target, namespace=temporary)) as client:
-                writer = _KeyWriter(client, NamespaceCommands(admin, temporary), progress)
-                progress.run([lambda: writer.write(keys)], threads=1)
+
+    def write_keys(admin: AdminClient, temporary: str) -> tuple[int, int]:
+        progress = TransferProgress(f"restoring {name}", records, bytes_per_second=bytes_per_second)
+        keys = (key for shard in shards for key in read_namespace(archive, shard, saved.number, progress))
+        with open_client(replace(target, namespace=temporary)) as client:
+            writer = _KeyWriter(client, NamespaceCommands(admin, temporary), progress)
+            progress.run([lambda: writer.write(keys)], threads=1)
+        return writer.written, writer.expired
+
+    for attempt in range(1, ATTEMPTS_MAX + 1):
+        with AdminClient(target) as admin, ExitStack() as cleanup:
+            temporary = _create_temporary_namespace(admin, saved, into)
+            cleanup.callback(_drop_temporary_namespace, admin, temporary)
+            try:
+                counts = write_keys(admin, temporary)
+            except (OutcomeUnknown, Unavailable) as error:
+                note(f"attempt {attempt} of {ATTEMPTS_MAX} has failed: {error.message}")
+                continue
             change_namespace(admin, temporary, saved_limits(saved))
             rename = admin_pb2.RenameNamespaceRequest(name=temporary, new_name=into)
             admin.call_with_retries("RenameNamespace", rename, admin_pb2.RenameNamespaceResponse)
-        except BaseException:
-            with suppress(CliError, RaftCacheError):
-                drop = admin_pb2.DropNamespaceRequest(name=temporary)
-                admin.call_with_retries("DropNamespace", drop, admin_pb2.DropNamespaceResponse)
-            raise
-    return writer.written, writer.expired
+            cleanup.pop_all()
+            return counts
+    raise CliError("nothing is restored", code=ExitCode.UNAVAILABLE, hint="`raftcache status` shows what is wrong")
+
+
+def _drop_temporary_namespace(admin: AdminClient, name: str) -> None:
+    """Drops the namespace of a restore that has failed. If that fails too, it prints the command that does it."""
+    try:
+        request = admin_pb2.DropNamespaceRequest(name=name)
+        admin.call_with_retries("DropNamespace", request, admin_pb2.DropNamespaceResponse)
+    except (CliError, RaftCacheError):
+        note(f"a part of the keys may be left; to remove them: raftcache namespace drop {name} --yes")
 
 
 def _create_temporary_namespace(admin: AdminClient, saved: Namespace, into: str) -> str:

@@ -6,6 +6,9 @@ Rules of this file:
 - A `CliError` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
 """
 
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 
 import click
@@ -50,3 +53,18 @@ class CliError(Exception):
         """Prints the message and the hint to standard error."""
         lines = [f"raftcache: {self.message}", *(f"  {line}" for line in self.hint.splitlines())]
         click.echo("\n".join(lines), err=True)
+
+
+@contextmanager
+def interrupt_on_termination() -> Iterator[None]:
+    """Lets SIGTERM and SIGHUP raise `KeyboardInterrupt` in the `with` block, as Ctrl-C does, so that a command can clean
+    up. A signal that is ignored, as under nohup, stays ignored.
+    """
+    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)

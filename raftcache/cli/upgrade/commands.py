@@ -1,10 +1,10 @@
 """`raftcache upgrade` and `raftcache restart`: restart all hosts one after the other, without failing a request."""
 
-import signal
 from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.cli.toolkit.exits import interrupt_on_termination
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, Decorated, output_option, write_json
 
@@ -113,14 +113,8 @@ def _with_host_timeout(target: Target) -> Target:
 def _run_or_preview(schema: str, runner: "RollingRunner", *, dry_run: bool, output: str) -> None:
     """Runs a rolling restart, or previews it with `dry_run`, and prints the outcome. `schema` names the JSON output."""
     # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
-    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
-    for number in fatal:
-        signal.signal(number, signal.default_int_handler)
-    try:
+    with interrupt_on_termination():
         description = runner.preview() if dry_run else runner.run()
-    finally:
-        for number in fatal:
-            signal.signal(number, signal.SIG_DFL)
     if output == JSON:
         write_json(schema, {"dry_run": dry_run, "description": description})
     else:

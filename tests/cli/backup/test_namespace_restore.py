@@ -3,6 +3,7 @@
 import json
 import math
 import shutil
+import signal
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
 from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.errors import Corruption
+from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
+from raftcache.errors import Corruption, OutcomeUnknown
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.processes.cluster import Cluster, running
 
@@ -129,6 +131,36 @@ def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: 
     damaged = changed_backup(cluster, tmp_path / "b", "state_hash", 1)
     assert "damaged" in restore(cluster, "hot", "x" * 64, ExitCode.FAILURE, damaged)
     command(cluster, "backup", "restore", damaged, "--into", "other", code=ExitCode.USAGE)
+    assert before == namespaces(cluster)
+
+
+def test_a_lost_response_doubles_no_element(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node fails after it has extended a list, so the restore starts again in another temporary namespace."""
+    before, write = namespaces(cluster), NamespaceCommands.write
+
+    def lose_response(self: NamespaceCommands, commands: list[Command]) -> list[object]:
+        replies = write(self, commands)
+        if any(each[0] == b"RPUSH" for each in commands):
+            monkeypatch.setattr(NamespaceCommands, "write", write)
+            raise OutcomeUnknown("the connection was closed")
+        return replies
+
+    monkeypatch.setattr(NamespaceCommands, "write", lose_response)
+    assert "attempt 1 of 3 has failed" in restore(cluster, "queue", "again")
+    assert exported(cluster, "queue") == exported(cluster, "again")
+    assert {*before, "again"} == set(namespaces(cluster))
+
+
+def test_sigterm_leaves_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The temporary namespace has no quota, so it must not outlive a job that is stopped."""
+
+    def terminate(*_: object) -> None:
+        assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL, "the signal would end the tests"
+        signal.raise_signal(signal.SIGTERM)
+
+    before = namespaces(cluster)
+    monkeypatch.setattr(namespace_restore, "change_namespace", terminate)
+    restore(cluster, "hot", "stopped", ExitCode.INTERRUPTED)
     assert before == namespaces(cluster)
 
 
