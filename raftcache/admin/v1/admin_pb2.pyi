@@ -2805,7 +2805,8 @@ Global___FinishRestoreResponse: _TypeAlias = FinishRestoreResponse  # noqa: Y015
 @_typing.final
 class RenameNamespaceRequest(_message.Message):
     """Renames a namespace that a tool has filled under a temporary name. Its keys and settings stay. Its locks do not follow it,
-    and its watchers end. The caller needs the right `admin` on both names.
+    and its watchers end. The caller needs the right `admin` on both names. If only `new_name` exists, the call counts as a
+    retry, and succeeds without a change.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
