@@ -1,7 +1,6 @@
 """`raftcache backup`: save a running cluster, list and verify backups, restore one or a namespace of it."""
 
 import re
-import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -151,7 +150,7 @@ def schedule(location: str, every: int, at: datetime, keep: int, rate: int, targ
 
     Run it as a service, once for each cluster. It saves at once if the last due backup is missing, and retries after a
     failure. Each backup is read back and verified before an old one is deleted. Only scheduled backups of the same cluster
-    are ever deleted.
+    and interval are ever deleted.
 
     From then on the cluster expects backups: `raftcache status` and an alert say when one is overdue.
 
@@ -163,8 +162,7 @@ def schedule(location: str, every: int, at: datetime, keep: int, rate: int, targ
 
     offset_ms = (at.hour * 60 + at.minute) * 60_000
     plan = BackupSchedule(interval_ms=every, offset_ms=offset_ms, keep=keep, bytes_per_second=rate)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt), interrupt_on_termination():
         for archive, manifest in BackupScheduler(location, target, plan).run():
             _print_backup("verified", archive, manifest, output)
             note(f"the next backup is due at {_utc_time(plan.period_of(manifest.started_ms).stop):%Y-%m-%dT%H:%M:%SZ}")

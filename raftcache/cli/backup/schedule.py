@@ -19,6 +19,7 @@ from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.clock import SystemClock
+from raftcache.config.quantities import format_duration
 from raftcache.errors import RaftCacheError
 from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest
@@ -53,7 +54,8 @@ class BackupScheduler:
     """Backs up the cluster `target` into the directory or object store `location`, as often as `schedule` says."""
 
     def __init__(self, location: str, target: Target, schedule: BackupSchedule) -> None:
-        self._series = BackupSeries(location, NAME_PREFIX)
+        # With the interval in the names, an hourly schedule cannot delete the backups of a daily one.
+        self._series = BackupSeries(location, f"{NAME_PREFIX}{format_duration(schedule.interval_ms, unit='ms')}-")
         self._target = target
         self._schedule = schedule
         self._clock = SystemClock()

@@ -65,7 +65,7 @@ class ScheduledCluster:
         list(islice(self.scheduler.run(), backups))
 
     def stored(self) -> list[str]:
-        return sorted(path.name.removeprefix("scheduled-197001") for path in self.location.iterdir())
+        return sorted(path.name.removeprefix("scheduled-24h-197001") for path in self.location.iterdir())
 
 
 @pytest.fixture
@@ -145,12 +145,15 @@ def test_a_restart_does_not_delete_the_only_backup(nightly: ScheduledCluster) ->
 
 
 def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
-    """Backups that were saved by hand, those of an earlier cluster and unreadable ones stay."""
+    """Backups that were saved by hand, those of an earlier cluster or another schedule, and unreadable ones stay."""
     nightly.run(2)
-    (nightly.location / "scheduled-19700101T120000Z" / "manifest.json").write_text("damaged")
+    (nightly.location / "scheduled-24h-19700101T120000Z" / "manifest.json").write_text("damaged")
     nightly.cluster = 2
     nightly.save(BackupArchive(str(nightly.location), "scheduled-by-hand"))
     nightly.save(BackupSeries(str(nightly.location)).archive_at(nightly.now_ms))
+    hourly = BackupSchedule(interval_ms=HOUR, offset_ms=0, keep=1, bytes_per_second=0)
+    nightly.sleep(1)
+    BackupScheduler(str(nightly.location), Target((), "the test", timeout=1.0), hourly).back_up()
     others = nightly.stored()
     nightly.run(4)
     assert sorted([*others, "04T030000Z", "05T030000Z"]) == nightly.stored()

@@ -4,7 +4,6 @@ import json
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
 
 import click
 import pytest
@@ -131,7 +130,6 @@ def fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.setattr(endpoints, "DEFAULT_ENDPOINT", node.address)
     # The scheduler ends after its first backup, and a failure of that reaches the test.
     monkeypatch.setattr(BackupScheduler, "run", lambda scheduler: [scheduler.back_up()])
-    monkeypatch.setattr("raftcache.cli.backup.commands.signal", Mock())
     try:
         node.start()
         yield cluster
