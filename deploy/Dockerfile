@@ -1,27 +1,55 @@
-# A raftcache node. Build from the top of the repository:
+# A raftcache node (docs/operating/docker.md). Build from the top of the repository:
 #
-#   docker build -f deploy/Dockerfile -t raftcache .
+#   docker build -f deploy/Dockerfile -t raftcache .                                  compiles raftcache
+#   docker build -f deploy/Dockerfile -t raftcache --build-arg WHEEL_FROM=dist .      takes a ready wheel from dist/
 #
+# Both images must have the same `python` at the same path, and BUILD_IMAGE needs a C compiler to compile.
 # Debian, not Alpine: the storage engine has no wheels for musl.
-# The compiled build is made in a stage with a compiler, by the same tools as `make native`.
-FROM python:3.12-bookworm AS build
-ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# Install from the lock files, with hashes, so that the image of a commit is reproducible.
-COPY requirements /source/requirements
-RUN python -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r /source/requirements/dev.txt \
-    && python -m venv /opt/raftcache && /opt/raftcache/bin/pip install --require-hashes -r /source/requirements/server.txt
-COPY pyproject.toml README.md CHANGELOG.md LICENSE /source/
-COPY docs /source/docs
-COPY deploy/compiled_build.py deploy/spell_out.py /source/deploy/
-COPY raftcache /source/raftcache
-WORKDIR /source
-RUN HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/build/bin/hatchling build -t wheel -d /tmp/wheel \
-    && /opt/raftcache/bin/pip install --no-deps /tmp/wheel/*.whl
+ARG BUILD_IMAGE=python:3.12-bookworm
+ARG BASE_IMAGE=python:3.12-slim-bookworm
+ARG WHEEL_FROM=source
 
-FROM python:3.12-slim-bookworm
-RUN useradd --system --uid 10001 --home-dir /var/lib/raftcache --shell /usr/sbin/nologin raftcache \
-    && install -d -o 10001 -g 10001 -m 0700 /var/lib/raftcache
-COPY --from=build /opt/raftcache /opt/raftcache
+FROM ${BUILD_IMAGE} AS builder
+# For a package index of your own. Packages are installed from the lock files, with hashes, wherever they come from.
+ARG PIP_INDEX_URL
+ARG PIP_FIND_LINKS
+ARG PIP_NO_INDEX
+ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+WORKDIR /source
+
+# This stage uses the same tools as `make native`.
+FROM builder AS compile
+COPY requirements/dev.txt ./
+RUN python -m venv /opt/build && /opt/build/bin/pip install --no-compile --require-hashes -r dev.txt
+COPY pyproject.toml README.md CHANGELOG.md LICENSE ./
+COPY docs docs
+COPY deploy/compiled_build.py deploy/spell_out.py deploy/
+COPY raftcache raftcache
+RUN HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/build/bin/hatchling build -t wheel
+
+FROM scratch AS wheel-from-source
+COPY --from=compile /source/dist/*.whl /
+
+FROM scratch AS wheel-from-dist
+COPY dist/*.whl /
+
+# The name is that of a stage above, so it has no tag.
+# hadolint ignore=DL3006
+FROM wheel-from-${WHEEL_FROM} AS wheel
+
+FROM builder AS install
+COPY requirements/server.txt ./
+RUN python -m venv /opt/raftcache && /opt/raftcache/bin/pip install --require-hashes -r server.txt
+COPY --from=wheel / /wheels
+# Of several wheels, pip takes the newest that fits this Python and platform, and prefers a compiled one.
+RUN /opt/raftcache/bin/pip install --no-deps --no-index --pre --find-links /wheels raftcache
+
+FROM ${BASE_IMAGE}
+# A new volume gets the owner of the folder on which it is mounted, so the folder for backups exists too.
+RUN groupadd --gid 10001 raftcache \
+    && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /var/lib/raftcache --shell /usr/sbin/nologin raftcache \
+    && install -d -o 10001 -g 10001 -m 0700 /var/lib/raftcache /var/backups/raftcache
+COPY --from=install /opt/raftcache /opt/raftcache
 # STATE_DIRECTORY is the default of node.data_dir, which a settings file may change.
 ENV PATH=/opt/raftcache/bin:$PATH \
     PYTHONUNBUFFERED=1 \
