@@ -142,6 +142,13 @@ test-long: setup $(EXAMPLES_NODE) .venv-site/.installed .venv-redis/.installed .
 	@for group in server kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 
+# make test-deploy WHEEL=pure         builds the image from an interpreted wheel, without compiling; WHEEL=FILE takes that wheel
+# Each command in these tests has a time limit of its own.
+test-deploy: setup ## Build the image, and run each deployment from install to restore (needs root).
+	@scripts/install_deploy_tools.sh $(CURDIR)/build/deploy/tools
+	@$(PIP) install --require-hashes -r requirements/s3.txt
+	WHEEL=$(WHEEL) $(BIN)/python -m pytest -v -s -m deploy --timeout 0 tests/deploy $(PYTEST_ARGS)
+
 # These are the layers that rely most on the standard library, and one real cluster.
 OTHER_PYTHON_TESTS := tests/statemachine tests/transport tests/gateway/grpc tests/net tests/telemetry tests/config \
 	tests/simulation/seeds/test_simulation.py tests/client/caching/test_cache_keys.py tests/cli/dev/test_dev.py

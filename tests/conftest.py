@@ -52,10 +52,13 @@ STARTS_NONE = ("jepsen-style/tests/checkers",)
 
 # pytest-xdist reads the groups in a hook of the same name. Only a wrapper runs before that hook.
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     """Puts all tests that start processes into one xdist group, and sorts that group first because it takes longest. In
-    the compiled build, it also skips the tests marked `interpreted`.
+    the compiled build, it also skips the tests marked `interpreted`. Tests marked `deploy` run only if `-m` names that mark.
     """
+    if "deploy" not in config.option.markexpr:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("deploy")])
+        items[:] = [item for item in items if not item.get_closest_marker("deploy")]
     for item in items:
         if BUILD == "compiled" and item.get_closest_marker("interpreted"):
             item.add_marker(pytest.mark.skip(reason="it replaces code that this build compiles"))

@@ -4,6 +4,7 @@ Clusters, from the smallest to the most real:
 - `raft`: Raft groups in memory, with invariants that are checked after every step.
 - `nodes`: clusters of whole nodes in one thread, on simulated disks and an in-memory network.
 - `processes`: clusters of real processes, and the clients and programs that run beside them.
+- `deployments`: clusters that are installed from the files in `deploy/`, as an operator would.
 
 Support for the tests of one part:
 - `cli`: a fake admin service, and a shell that runs the `raftcache` command.
