@@ -47,6 +47,10 @@ _WRONG_NODE_TOKEN: Final = (
     "this is an admin.token, which only the node that wrote it accepts, until it restarts: give that node's address as "
     "the only endpoint"
 )
+_NO_CLUSTER: Final = (
+    "this node belongs to no cluster yet, so it knows no users; `raftcache init` signs in with the node's admin.token "
+    "or bootstrap token (--token-file)"
+)
 _NEVER: Final = 1 << 62
 
 
@@ -61,6 +65,10 @@ class TableState(Enum):
     """
     MISSING = "missing"
     """The node has lost its copy, and does not even know whether access control is on."""
+    NO_CLUSTER = "no cluster"
+    """The node requires clients to sign in, but has no copy because it belongs to no cluster yet. It may be about to
+    replace a node that has lost its data, whose clients already come with valid credentials.
+    """
 
 
 class Authorizer:
@@ -248,6 +256,15 @@ class Authorizer:
         """Returns whether the client's credentials are known to be valid, or none are needed. It records no refusal."""
         return self.is_ready(login) and login.permissions is not None
 
+    def needs_table(self, login: Login) -> bool:
+        """Returns whether this node cannot tell if the client's credentials are valid until it gets the cluster's users
+        and tokens from another node.
+        """
+        if self.state is TableState.NO_CLUSTER:
+            has_api_token = login.token_id not in ("", NODE_TOKEN_ID)
+            return bool(login.user or has_api_token or (login.certificate_names and not login.secret))
+        return self.state is TableState.MISSING
+
     def is_reusable(self, login: Login) -> bool:
         """Returns whether a new request that repeats the credentials of `login` may share it, instead of getting a new
         `Login`.
@@ -272,6 +289,8 @@ class Authorizer:
             self._audit_sign_in(login, "node secret", "ok", "")
         elif self.state is TableState.MISSING:
             return
+        elif self.needs_table(login):
+            self._audit_sign_in(login, "credentials", Unavailable.reason, _NO_CLUSTER)
         elif secret.startswith(TOKEN_PREFIX) or (secret and not login.user):
             self._resolve_token(login)
         elif login.user:
@@ -388,7 +407,7 @@ class Authorizer:
 
     def _not_signed_in(self, login: Login, action: str) -> RaftCacheError:
         """Returns the error for the request `action` of a client that is not signed in, and records the refusal."""
-        if self.state is TableState.MISSING:
+        if self.needs_table(login):
             return self._table_unusable()
         if login.unverified:
             return Overloaded(
@@ -406,9 +425,11 @@ class Authorizer:
         return Unauthenticated(login.refusal)
 
     def _table_unusable(self) -> Unavailable:
-        """Returns the error for a request whose rights this node cannot check: it has lost its copy of the users, roles
+        """Returns the error for a request whose rights this node cannot check: it has no copy of the users, roles
         and tokens, or the catalog (shard 0) has not recently confirmed that the copy is up to date.
         """
+        if self.state is TableState.NO_CLUSTER:
+            return Unavailable(_NO_CLUSTER, metadata=dict(NODE_LOCAL))
         if self.state is TableState.MISSING:
             return Unavailable(
                 "this node has lost its copy of the users and roles, and waits for another node's",

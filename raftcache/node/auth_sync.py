@@ -187,8 +187,11 @@ class AuthSync:
         node, authorizer = self._node, self._authorizer
         now_ns = node.clock.monotonic_ns()
         if node.engine is None or node.engine.metadata_cache.in_doubt:
-            is_missing = node.cluster is not None or self._was_closed
-            authorizer.set_table(authorizer.table, TableState.MISSING if is_missing else TableState.CURRENT)
+            if node.cluster is not None or self._was_closed:
+                state = TableState.MISSING
+            else:
+                state = TableState.NO_CLUSTER if authorizer.always_enabled else TableState.CURRENT
+            authorizer.set_table(authorizer.table, state)
             return
         table = node.engine.metadata.auth
         is_new_member = self._confirmed_ns is None and not self._was_member_at_start

@@ -201,3 +201,17 @@ def test_sole_node_that_could_not_save_the_switch_learns_it_before_it_serves() -
             await asyncio.sleep(0)
 
     assert administer(nodes, is_closed_when_ports_open())
+
+
+def test_an_empty_node_does_not_call_valid_credentials_wrong() -> None:
+    """Clients come back to a node that has lost its volume before it has rejoined. They must be told to retry."""
+    cluster = Cluster()
+    cluster.change(cluster.table)
+    empty = cluster.nodes.add()
+    cluster.authorizer, cluster.sync = attach(empty)
+    cluster.authorizer.always_enabled = cluster.authorizer.enabled = True
+    cluster.sync.tick()
+    assert "UNAVAILABLE" == cluster.outcome()
+    assert "UNAUTHENTICATED" == cluster.outcome(b"") == cluster.outcome(b"a wrong bootstrap token")
+    join(cluster.nodes, empty, cluster.nodes.lead(CATALOG_SHARD))
+    assert "ok" == cluster.outcome()

@@ -14,11 +14,12 @@ from functools import partial
 from typing import Final
 
 from raftcache.auth.audit import AuditKind
-from raftcache.auth.authorizer import DEFAULT_USER, Authorizer, TableState
+from raftcache.auth.authorizer import DEFAULT_USER, Authorizer
 from raftcache.auth.hashing import SECRET_BYTES_MAX
 from raftcache.auth.login import Login
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.gateway.redis.execution.command_table import CommandCall, Needs
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
@@ -30,7 +31,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NO_USER
 
 RETRY_SECONDS: Final = 0.1
-"""How long a connection waits before it asks again for a check of its password, if too many checks were waiting."""
+"""How long a connection waits before it asks again for a check of its password, if the node could not check it."""
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
 _ON_KEYS: Final = "this user has no permissions to access one of the keys used as arguments"
@@ -146,7 +147,22 @@ class ClientAccess:
         name = user[: NAME_LENGTH_MAX + 1].decode("utf-8", "replace")
         login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1])
         self._on_signed_in = done
-        self._authorizer.when_ready(login, partial(self._finish_sign_in, login))
+        self._check_credentials(
+            login, self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
+        )
+
+    def _check_credentials(self, login: Login, deadline_ns: int) -> None:
+        """Has the credentials `login` of the waiting AUTH or HELLO checked, if there still is one. A node that has yet
+        to get the cluster's users waits for them until `deadline_ns`, because Redis clients do not retry a sign-in.
+        """
+        if self._on_signed_in is None:
+            return
+        authorizer = self._authorizer
+        must_wait = authorizer.needs_table(login) and not authorizer.is_signed_in(login)
+        if must_wait and self._env.gateway.clock.monotonic_ns() < deadline_ns:
+            self._env.loop.call_later(RETRY_SECONDS, partial(self._check_credentials, login, deadline_ns))
+        else:
+            authorizer.when_ready(login, partial(self._finish_sign_in, login))
 
     def _finish_sign_in(self, login: Login) -> None:
         """Ends the waiting AUTH or HELLO, if there still is one, now that its credentials `login` have been checked."""
@@ -157,7 +173,7 @@ class ClientAccess:
         if authorizer.is_signed_in(login):
             self._use(login)
             done(None)
-        elif authorizer.is_ready(login) and authorizer.state is not TableState.MISSING:
+        elif authorizer.is_ready(login) and not authorizer.needs_table(login):
             done(CommandError(_WRONGPASS))
         else:
             done(Unavailable("this node cannot check the password at the moment"))

@@ -8,7 +8,9 @@ import pytest
 from raftcache.auth.authorizer import TableState
 from raftcache.auth.password_verifier import ATTEMPTS_WAITING_MAX
 from raftcache.auth.roles import Access, Privilege, Role
+from raftcache.auth.table import AuthTable
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX
+from raftcache.gateway.redis.state.env import RedisSettings
 from tests.framework.auth import password_of, prefix_role
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, SecuredServers, Wire, packed
 
@@ -237,3 +239,19 @@ def test_exec_tells_nothing_about_a_watched_key_that_the_user_may_not_read(serve
     wire.call("WATCH m:a")
     servers.auth.set_roles("bob", prefix_role(b"m:", Access.WRITE))
     assert "because of: NOPERM" in wire.pipeline("MULTI", "SET m:a 1", "EXEC")[-1]
+
+
+@pytest.mark.parametrize("state", [TableState.NO_CLUSTER, TableState.MISSING])
+def test_auth_waits_until_an_empty_node_has_the_users(state: TableState) -> None:
+    """A node that has lost its data gets them within seconds. If it does not, the reply is TRYAGAIN, never WRONGPASS."""
+    servers = SecuredServers(settings=RedisSettings())
+    servers.auth.add_user("ada", "readwrite")
+    table, auth = servers.authorizer.table, [b"AUTH", b"ada", servers.auth.tokens["ada"]]
+    servers.authorizer.set_table(AuthTable(enabled=True), state)
+    assert str(servers.anonymous().call(auth)).startswith("TRYAGAIN")
+
+    wire = servers.anonymous()
+    wire.send(auth, "SET k v")
+    servers.tick()
+    servers.authorizer.set_table(table)
+    assert [b"OK", b"OK"] == wire.replies(2)
