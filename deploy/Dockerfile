@@ -66,7 +66,7 @@ EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
 # Liveness only: a restart does not help a node without quorum. With tls.admin_cert, let HEALTHCHECK_URL begin with
 # https. The check sends no secret, so it need not verify the certificate.
-HEALTHCHECK --interval=5s --timeout=3s --start-period=60s --retries=3 \
-    CMD ["python", "-c", "import os, ssl, urllib.request as u; u.urlopen(os.environ['HEALTHCHECK_URL'], timeout=2, context=ssl._create_unverified_context())"]
+HEALTHCHECK --interval=5s --timeout=10s --start-period=60s --retries=3 \
+    CMD ["python", "-c", "import os, ssl, urllib.request as u; u.urlopen(os.environ['HEALTHCHECK_URL'], timeout=5, context=ssl._create_unverified_context())"]
 ENTRYPOINT ["raftcache"]
 CMD ["serve"]

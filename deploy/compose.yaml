@@ -1,44 +1,58 @@
 ---
-# Three nodes on one machine, and the one call that makes them a cluster.
+# Three nodes on one machine, with a daily backup (docs/operating/docker.md). In this folder:
 #
-#   docker compose -f deploy/compose.yaml up --build
-#
-# Ports 7400, 7410 and 7420 of this machine lead to the three nodes, 7402, 7412 and 7422 to their admin pages. Nodes
-# tell clients each other's names in the network of this file (n1:7400); a client outside it should stay with the node
-# it dialled.
+#   docker compose up --wait                           gRPC on port 7400, Redis on 6379, the console on 7402
+#   docker compose --profile monitoring up --wait      also Grafana on port 3000, and Prometheus on 9090
 #
 # There is no TLS and no access control here. The ports are published on loopback only, and the network belongs to these
 # containers; do not run it like this anywhere else (docs/operating/ports.md).
 
-x-node: &node
-  image: raftcache
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+name: raftcache
+
+x-container: &container
+  image: ${RAFTCACHE_IMAGE:-raftcache}
+  # The name `raftcache` on a public registry is not ours.
+  pull_policy: never
   restart: unless-stopped
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  security_opt: [no-new-privileges]
+  # Unlike Docker's default, this driver rotates the logs.
+  logging: {driver: local}
+
+x-node: &node
+  <<: *container
   stop_grace_period: 60s
-  ulimits:
-    nofile: 65536
+  networks:
+    default:
+      # This name leads to every running node.
+      aliases: [raftcache]
 
 x-settings: &settings
   RAFTCACHE_LISTEN__CLIENT: 0.0.0.0:7400
   RAFTCACHE_LISTEN__PEER: 0.0.0.0:7401
   RAFTCACHE_LISTEN__ADMIN: 0.0.0.0:7402
+  RAFTCACHE_LISTEN__REDIS: 0.0.0.0:6379
   RAFTCACHE_TLS__INSECURE: "true"
 
 services:
   n1:
     <<: *node
+    # All services use the image that this one builds.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
     hostname: n1
     environment:
       <<: *settings
-      RAFTCACHE_NODE__NAME: n1
       RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n1:7400
       RAFTCACHE_LISTEN__ADVERTISE_PEER: n1:7401
       RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n1:7402
     ports:
       - 127.0.0.1:7400:7400
       - 127.0.0.1:7402:7402
+      - 127.0.0.1:6379:6379
     volumes:
       - n1:/var/lib/raftcache
 
@@ -47,13 +61,13 @@ services:
     hostname: n2
     environment:
       <<: *settings
-      RAFTCACHE_NODE__NAME: n2
       RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n2:7400
       RAFTCACHE_LISTEN__ADVERTISE_PEER: n2:7401
       RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n2:7402
     ports:
       - 127.0.0.1:7410:7400
       - 127.0.0.1:7412:7402
+      - 127.0.0.1:6380:6379
     volumes:
       - n2:/var/lib/raftcache
 
@@ -62,35 +76,91 @@ services:
     hostname: n3
     environment:
       <<: *settings
-      RAFTCACHE_NODE__NAME: n3
       RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n3:7400
       RAFTCACHE_LISTEN__ADVERTISE_PEER: n3:7401
       RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n3:7402
     ports:
       - 127.0.0.1:7420:7400
       - 127.0.0.1:7422:7402
+      - 127.0.0.1:6381:6379
     volumes:
       - n3:/var/lib/raftcache
 
+  # Started only if it is named, to grow the cluster.
+  n4:
+    <<: *node
+    profiles: [grow]
+    hostname: n4
+    environment:
+      <<: *settings
+      RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n4:7400
+      RAFTCACHE_LISTEN__ADVERTISE_PEER: n4:7401
+      RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n4:7402
+    ports:
+      - 127.0.0.1:7430:7400
+      - 127.0.0.1:7432:7402
+      - 127.0.0.1:6382:6379
+    volumes:
+      - n4:/var/lib/raftcache
+
   # If the cluster exists already, `init` reports it and changes nothing.
   init:
-    image: raftcache
+    <<: *container
     restart: "no"
+    healthcheck: {disable: true}
     depends_on:
-      n1:
-        condition: service_healthy
-      n2:
-        condition: service_healthy
-      n3:
-        condition: service_healthy
-    command:
-      - init
-      - --endpoint=n1:7400
-      - n1:7401
-      - n2:7401
-      - n3:7401
+      n1: {condition: service_healthy}
+      n2: {condition: service_healthy}
+      n3: {condition: service_healthy}
+    entrypoint: raftcache init --timeout 60s --endpoint n1:7400 n1:7401 n2:7401 n3:7401
+
+  backup:
+    <<: *container
+    # The image's check is for nodes, and `up --wait` fails on a disabled one. `raftcache status` reports late backups.
+    healthcheck: {test: [CMD, "true"]}
+    depends_on:
+      init: {condition: service_completed_successfully}
+    command: >-
+      backup schedule ${BACKUP_LOCATION:-/var/backups/raftcache} --every ${BACKUP_EVERY:-24h} --keep ${BACKUP_KEEP:-7}
+    environment:
+      - RAFTCACHE_ENDPOINTS=n1:7400,n2:7400,n3:7400
+      - AWS_ACCESS_KEY_ID
+      - AWS_SECRET_ACCESS_KEY
+      - AWS_SESSION_TOKEN
+      - AWS_DEFAULT_REGION
+      - AWS_ENDPOINT_URL
+    volumes:
+      - backups:/var/backups/raftcache
+
+  prometheus:
+    profiles: [monitoring]
+    image: prom/prometheus:v3.5.0
+    restart: unless-stopped
+    ports:
+      - 127.0.0.1:9090:9090
+    volumes:
+      - ./monitoring/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
+      - ./monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+      - prometheus:/prometheus
+
+  grafana:
+    profiles: [monitoring]
+    image: grafana/grafana:12.1.1
+    restart: unless-stopped
+    environment:
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/raftcache.json
+    ports:
+      - 127.0.0.1:3000:3000
+    volumes:
+      - ./monitoring/grafana-datasource.yaml:/etc/grafana/provisioning/datasources/raftcache.yaml:ro
+      - ./monitoring/grafana-dashboards.yaml:/etc/grafana/provisioning/dashboards/raftcache.yaml:ro
+      - ./monitoring/dashboard.json:/etc/grafana/dashboards/raftcache.json:ro
 
 volumes:
   n1:
   n2:
   n3:
+  n4:
+  backups:
+  prometheus:

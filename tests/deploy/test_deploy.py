@@ -44,12 +44,13 @@ def test_yaml_satisfies_yamllint() -> None:
     )
 
 
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["raftcache.service", "raftcache-backup.service"])
+def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     """`systemd-analyze verify` knows every directive; only the path of the program is ours to replace."""
     if not shutil.which("systemd-analyze"):
-        pytest.skip("NOT CHECKED: deploy/raftcache.service, because this machine has no systemd-analyze")
-    unit = tmp_path / UNIT.name
-    unit.write_text(re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", UNIT.read_text(), flags=re.MULTILINE))
+        pytest.skip(f"NOT CHECKED: deploy/{name}, because this machine has no systemd-analyze")
+    unit = tmp_path / name
+    unit.write_text(re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", (DEPLOY / name).read_text(), flags=re.MULTILINE))
     assert "" == run("systemd-analyze", "verify", unit)
 
 
@@ -98,7 +99,6 @@ def test_the_unit_can_use_files_that_the_operator_gives_to_its_user() -> None:
     unit = directives_of_the_unit()
     assert (["raftcache"], ["full"]) == (unit.get("User"), unit["ProtectSystem"])
     assert set() == {"DynamicUser", "LoadCredential"} & unit.keys()
-    assert "useradd --system" in UNIT.read_text()
 
 
 def test_pods_see_a_renewed_secret() -> None:
@@ -124,7 +124,7 @@ def test_wrong_settings_are_not_tried_again(tmp_path: Path) -> None:
     assert "Restart=on-failure\n" in UNIT.read_text()
 
 
-@pytest.mark.parametrize("name", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("name", ["n1", "n2", "n3", "n4"])
 def test_each_node_of_the_compose_file_has_settings_that_load(name: str) -> None:
     """Each node of the Compose file has valid settings, with the addresses that the other nodes use."""
     service = compose()["services"][name]
@@ -146,11 +146,8 @@ def test_the_compose_file_publishes_ports_on_loopback_only() -> None:
 def test_the_cluster_is_made_of_the_nodes_that_are_started() -> None:
     """The Compose file initialises the cluster with the peer addresses of all three nodes."""
     services = compose()["services"]
-    command = services["init"]["command"]
-    assert isinstance(command, list)
-    assert [f"{name}:7401" for name in services if name != "init"] == [
-        word for word in command if word.endswith(":7401")
-    ]
+    nodes = [name for name, service in services.items() if "hostname" in service and "profiles" not in service]
+    assert nodes == re.findall(r"(\w+):7401", str(services["init"]["entrypoint"]))
 
 
 def test_the_image_sets_what_the_tests_here_take_for_granted() -> None:

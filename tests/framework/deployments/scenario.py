@@ -16,6 +16,8 @@ from tests.framework.deployments.sandbox import ADDRESS, WAIT_SECONDS, Sandbox
 from tests.framework.processes.cluster import wait_until
 
 LOAD = "python -m tests.framework.deployments.load"
+RUN_LUA = """python -c 'import redis, sys; assert 7 == redis.from_url(sys.argv[1]).eval("return 7", 0)' $REDIS_URLS"""
+"""A command that runs a Lua script. The node starts a process for it, which a deployment's hardening must allow."""
 WRITES_MIN = 20
 """The writes that each protocol must complete before a step begins, and again after it has ended."""
 
@@ -53,6 +55,11 @@ def documented(page: str, heading: str) -> list[str]:
     return re.findall(r"(?ms)^```\w*\n(.*?)^```$", section[1])
 
 
+def fill_in(block: str, values: dict[str, str]) -> str:
+    """Returns a code block with each `NAME=...` completed from `values`."""
+    return re.sub(r"(\w+)=\.\.\.", lambda found: f"{found[1]}={values[found[1]]}", block)
+
+
 def start_s3(sandbox: Sandbox, bucket: str) -> dict[str, str]:
     """Starts an S3 server with one empty bucket, and returns the AWS_* variables with which containers reach it."""
     url = f"http://{ADDRESS}:9000"
@@ -65,6 +72,7 @@ def run_scenario(sandbox: Sandbox, deployment: Deployment) -> None:
     """Takes a deployment through all steps. Fails if a client sees an error, or an acknowledged write is lost."""
     deployment.install()
     first = _wait_until_healthy(sandbox, "the installation")
+    sandbox.wait_for(RUN_LUA)
     size = len(first["nodes"])
     with _clients_writing(sandbox, "the rolling restart"):
         deployment.restart()

@@ -1,0 +1,8 @@
+---
+# Lets Grafana in ../compose.yaml load dashboard.json.
+apiVersion: 1
+providers:
+  - name: raftcache
+    type: file
+    options:
+      path: /etc/grafana/dashboards

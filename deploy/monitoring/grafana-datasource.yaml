@@ -1,0 +1,9 @@
+---
+# Connects Grafana in ../compose.yaml to Prometheus.
+apiVersion: 1
+datasources:
+  - name: Prometheus
+    type: prometheus
+    access: proxy
+    url: http://prometheus:9090
+    isDefault: true
