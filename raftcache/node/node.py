@@ -162,7 +162,7 @@ class Node:
         self._started_ms = self.clock.wall_ms()
         self._files = files
         self._findings = findings
-        self.relay = Relay(self.node, env, self.require_engine)
+        self.relay = Relay(self.node, env, self.require_engine, self.is_removed)
         env.rpc.serve(TRANSFER_LEADER, self._transfer)
         env.rpc.serve(NODE_STATUS, lambda _: self.status())
         env.rpc.serve(REQUIRE_FEATURE_LEVEL, self._require_level)
@@ -228,6 +228,10 @@ class Node:
             self.engine.tick()
         except Exception as error:  # noqa: BLE001 - the supervisor of the process, as in `server.loop`
             self.env.fatal(f"{type(error).__name__}: {error}")
+
+    def is_removed(self) -> bool:
+        """Returns whether this node has belonged to a cluster, and knows that it was removed from it."""
+        return self.engine is not None and self.engine.registry.removed
 
     def not_member_reason(self) -> str:
         """Returns a message that says why this node is not a member of a cluster and what to do, or "" if it is a

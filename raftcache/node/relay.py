@@ -37,7 +37,7 @@ class Relay:
     them which node leads a shard.
     """
 
-    def __init__(self, node: NodeId, env: Env, running: Callable[[], Engine]) -> None:
+    def __init__(self, node: NodeId, env: Env, running: Callable[[], Engine], is_removed: Callable[[], bool]) -> None:
         self.handlers: dict[bytes, Callable[[bytes, RelayCallback], None]] = {}
         """The function that handles each topic. A topic is a word without spaces, and protocol servers add their
         own.
@@ -50,6 +50,8 @@ class Relay:
         self._rpc.serve_deferred(RELAY, self._on_request)
         self.require_engine = running
         """A function that returns this node's engine, and raises `Unavailable` outside a cluster."""
+        self.is_removed = is_removed
+        """A function that returns whether this node was removed from its cluster."""
 
     def require_cluster(self) -> None:
         """Raises `Unavailable` unless this node belongs to a cluster."""

@@ -8,6 +8,8 @@ Rules of this file:
 - A blocked client's socket is always read, because its end may come behind any amount of further commands.
 - Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
   not started. `ClientLimiter` evicts the client if they take too much memory.
+- A node that was removed from its cluster starts no command, and closes the connection. An error reply would keep the
+  client from reconnecting to a member.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
 - While access control is on, a connection that has not signed in gets little time and memory. It is among
   `ClientLimiter.anonymous`, so it is closed first when connections or memory run out.
@@ -273,6 +275,8 @@ class RedisConnection(ClientSocket):
         """Parses and starts as many received commands as the limits of one event-loop iteration allow. Returns True if
         no complete command is left to start.
         """
+        if self._env.relay.is_removed():
+            self._quitting = True
         parser, client = self._parser, self.client
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
         for _ in range(TURN_COMMANDS_MAX):

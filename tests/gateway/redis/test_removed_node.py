@@ -40,6 +40,19 @@ def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(servers: Re
     servers.until(lambda: subscriber.closed)
 
 
+def test_a_removed_node_closes_connections_instead_of_failing_their_commands(servers: RedisServers) -> None:
+    """Clients reconnect through their load balancer, whereas after an error reply they would stay with this node."""
+    member, extra = servers.nodes
+    old = servers.connect(extra)
+    old.call("SET key before")
+    hear_of_removal(extra)
+    new = servers.connect(extra)
+    for client in (old, new):
+        client.send("SET key after")
+    servers.until(lambda: old.closed and new.closed)
+    assert b"before" == servers.connect(member).call("GET key")
+
+
 def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(servers: RedisServers) -> None:
     """The error may be retried, and comes with the position to resume from."""
     member, extra = servers.nodes
