@@ -35,6 +35,8 @@ mount -t tmpfs -o mode=755 none /run
 # Only a new sysfs shows this namespace's network devices. It would hide the control groups.
 mkdir /run/cgroup
 mount --rbind {CGROUPS} /run/cgroup
+# The old one must go, because runc takes the first mount of a control group that it finds, even a hidden one.
+umount --lazy /sys
 mount -t sysfs none /sys
 mount --move /run/cgroup {CGROUPS}
 ip link set lo up
@@ -59,7 +61,7 @@ class Sandbox:
         self.environment = {"PATH": PATH, "HOME": str(directory), "PYTHONPATH": str(TOP), "LANG": "C.UTF-8"}
         """The variables of all scripts. A test may add to them."""
         self.cgroup = f"raftcache-test-{secrets.token_hex(4)}"
-        """The name for a top-level control group that holds the sandbox's containers. It is removed with the sandbox."""
+        """The name for a control group that holds the sandbox's containers. It is removed with the sandbox."""
         self.started: list[subprocess.Popen[bytes]] = []
         """The processes that `start` has created."""
         self._first_pid = first_pid
@@ -98,6 +100,11 @@ class Sandbox:
         self.started.append(process)
         return process
 
+    def shell(self) -> int:
+        """Runs Bash on this process's own input and output, and returns its exit code."""
+        environment = self.environment | {"TERM": os.environ.get("TERM", "dumb")}
+        return subprocess.call(self._command("exec bash"), env=environment)
+
     def hide_cgroup_v1(self) -> None:
         """Shows only version 2 of control groups in the sandbox, so that containers start alike on every machine."""
         self.run(f"[ ! -d {CGROUPS}/unified ] || mount --bind {CGROUPS}/unified {CGROUPS}")
@@ -131,7 +138,7 @@ def open_sandbox(directory: Path) -> Iterator[Sandbox]:
 
 
 def _remove_cgroup(name: str) -> None:
-    for top in (CGROUPS / name, *CGROUPS.glob(f"*/{name}")):
+    for top in [Path(parent, name) for parent, groups, _ in os.walk(CGROUPS) if name in groups]:
         for folder, _, _ in os.walk(top, topdown=False):
             with suppress(FileNotFoundError):
                 os.rmdir(folder)

@@ -71,28 +71,26 @@ def start_s3(sandbox: Sandbox, bucket: str) -> dict[str, str]:
 def run_scenario(sandbox: Sandbox, deployment: Deployment) -> None:
     """Takes a deployment through all steps. Fails if a client sees an error, or an acknowledged write is lost."""
     deployment.install()
-    first = _wait_until_healthy(sandbox, "the installation")
+    first = wait_until_healthy(sandbox, "the installation")
     sandbox.wait_for(RUN_LUA)
     size = len(first["nodes"])
-    with _clients_writing(sandbox, "the rolling restart"):
+    with clients_writing(sandbox, "the rolling restart"):
         deployment.restart()
-        assert _node_ids(first) == _node_ids(_wait_until_healthy(sandbox, "the rolling restart"))
-    with _clients_writing(sandbox, "the loss of a volume"):
+        assert _node_ids(first) == _node_ids(wait_until_healthy(sandbox, "the rolling restart"))
+    with clients_writing(sandbox, "the loss of a volume"):
         deployment.lose_volume()
-        _wait_until_healthy(
+        wait_until_healthy(
             sandbox,
             "the loss of a volume",
             lambda now: len(now["nodes"]) == size and _node_ids(now) != _node_ids(first),
         )
-    with _clients_writing(sandbox, "the growth"):
+    with clients_writing(sandbox, "the growth"):
         deployment.grow()
-        _wait_until_healthy(
-            sandbox, "the growth", lambda now: sum(node["replicas"] > 0 for node in now["nodes"]) > size
-        )
+        wait_until_healthy(sandbox, "the growth", lambda now: sum(node["replicas"] > 0 for node in now["nodes"]) > size)
     deployment.back_up()
     deployment.restore()
-    assert first["cluster"] != _wait_until_healthy(sandbox, "the restore")["cluster"]
-    with _clients_writing(sandbox, "the restore"):
+    assert first["cluster"] != wait_until_healthy(sandbox, "the restore")["cluster"]
+    with clients_writing(sandbox, "the restore"):
         pass
     # The canary: the check must notice a single lost write.
     sandbox.run("raftcache del load:0 --timeout 60s")
@@ -103,7 +101,7 @@ def _node_ids(status: Status) -> set[str]:
     return {node["node"] for node in status["nodes"]}
 
 
-def _wait_until_healthy(sandbox: Sandbox, step: str, condition: Callable[[Status], bool] = bool) -> Status:
+def wait_until_healthy(sandbox: Sandbox, step: str, condition: Callable[[Status], bool] = bool) -> Status:
     """Waits until the cluster is healthy, runs no job and meets `condition`, and returns its status."""
     latest = sandbox.directory / "status.json"
 
@@ -119,7 +117,7 @@ def _wait_until_healthy(sandbox: Sandbox, step: str, condition: Callable[[Status
 
 
 @contextmanager
-def _clients_writing(sandbox: Sandbox, step: str) -> Iterator[None]:
+def clients_writing(sandbox: Sandbox, step: str) -> Iterator[None]:
     """Keeps a client of each protocol writing before, during and after the block. Then checks all writes so far."""
     writers = {protocol: sandbox.start(protocol, f"exec {LOAD} write {protocol}") for protocol in STORES}
 
