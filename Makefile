@@ -89,7 +89,7 @@ lint: setup ## Check style and formatting with ruff.
 	$(BIN)/ruff format --check .
 
 types: setup ## Check types with mypy.
-	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py proto/client_methods.py docs/generate.py docs/website tests/framework/client/typed_program.py
+	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py deploy/helm/*/files/*.py proto/client_methods.py docs/generate.py docs/website tests/framework/client/typed_program.py
 
 contracts: setup ## Check the layers, and that imports form no cycle.
 	$(BIN)/lint-imports --no-logo
@@ -139,15 +139,20 @@ test-interpreted: setup ## Run the slow tests that replace compiled code, at a l
 	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
 test-long: setup $(EXAMPLES_NODE) .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
-	@for group in server kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
+	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 
 # make test-deploy WHEEL=pure         builds the image from an interpreted wheel, without compiling; WHEEL=FILE takes that wheel
 # Each command in these tests has a time limit of its own.
-test-deploy: setup ## Build the image, and run each deployment from install to restore (needs root).
+test-deploy: setup .venv-redis/.installed ## Build the image, and run each deployment from install to restore (needs root).
 	@scripts/install_deploy_tools.sh $(CURDIR)/build/deploy/tools
-	@$(PIP) install --require-hashes -r requirements/s3.txt
+	@for group in kubernetes s3; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	WHEEL=$(WHEEL) $(BIN)/python -m pytest -v -s -m deploy --timeout 0 tests/deploy $(PYTEST_ARGS)
+
+# make kubernetes WHEEL=pure          takes WHEEL as test-deploy does
+kubernetes: setup ## Open a shell in a temporary Kubernetes, to try the Helm chart (needs root).
+	@scripts/install_deploy_tools.sh $(CURDIR)/build/deploy/tools
+	@WHEEL=$(WHEEL) $(BIN)/python -m tests.framework.deployments.kubernetes
 
 # These are the layers that rely most on the standard library, and one real cluster.
 OTHER_PYTHON_TESTS := tests/statemachine tests/transport tests/gateway/grpc tests/net tests/telemetry tests/config \

@@ -53,6 +53,7 @@ def pages() -> dict[Path, str]:
         TOP / "docs/operating/metrics-and-events.md": metrics_and_events(),
         TOP / "docs/operating/alerts.md": alerts(),
         TOP / "deploy/monitoring/alerts.yaml": rules(),
+        TOP / "deploy/helm/raftcache/files/alerts.yaml": rules(),
         TOP / "deploy/monitoring/dashboard.json": dashboard(),
         **published.pages(),
         **results.pages(),

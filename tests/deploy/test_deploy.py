@@ -39,7 +39,7 @@ def test_yaml_satisfies_yamllint() -> None:
         DEPLOY / ".yamllint",
         *sorted(DEPLOY.glob("*.yaml")),
         DEPLOY / ".hadolint.yaml",
-        DEPLOY / "kubernetes",
+        *sorted(DEPLOY.glob("helm/*/*.yaml")),
         DEPLOY / "monitoring",
     )
 
@@ -99,17 +99,6 @@ def test_the_unit_can_use_files_that_the_operator_gives_to_its_user() -> None:
     unit = directives_of_the_unit()
     assert (["raftcache"], ["full"]) == (unit.get("User"), unit["ProtectSystem"])
     assert set() == {"DynamicUser", "LoadCredential"} & unit.keys()
-
-
-def test_pods_see_a_renewed_secret() -> None:
-    """Kubernetes updates a Secret's files only where the whole volume is mounted, without `subPath`."""
-    documents = yaml.safe_load_all((DEPLOY / "kubernetes" / "cluster.yaml").read_text())
-    (pod,) = [each["spec"]["template"]["spec"] for each in documents if each["kind"] == "StatefulSet"]
-    (secret,) = [
-        volume["name"] for volume in pod["volumes"] if volume.get("secret") == {"secretName": "raftcache-node"}
-    ]
-    mounts = [mount for mount in pod["containers"][0]["volumeMounts"] if mount["name"] == secret]
-    assert [{"name": secret, "mountPath": "/etc/raftcache"}] == mounts
 
 
 def test_wrong_settings_are_not_tried_again(tmp_path: Path) -> None:

@@ -1,0 +1,150 @@
+---
+# The values of the raftcache chart, with their defaults. The guide is docs/operating/kubernetes.md.
+
+image:
+  # Required: where you have pushed the image of deploy/Dockerfile.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+# The first part of the name of every object. The default is RELEASE-raftcache, or RELEASE if that contains "raftcache".
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+# The number of pods. An upgrade adds new pods to the cluster, and moves the data off those that are to go.
+replicaCount: 3
+# The number of raftcache nodes in each pod. A node uses one core and needs at least 512 MiB. It can only be raised.
+processes: 1
+# The resources of each pod. Nodes size their buffers by the memory limit. A CPU limit would delay their heartbeats.
+resources:
+  requests: {cpu: 1, memory: 2Gi}
+  limits: {memory: 2Gi}
+# The volume of each pod. Every write waits for an fsync, so choose SSDs.
+persistence:
+  size: 32Gi
+  storageClass: ""
+
+tls:
+  # Whether the gRPC, Redis and admin ports use TLS. Connections between nodes always do.
+  enabled: true
+  # The chart creates an authority and a certificate, unless one of the next two values is set.
+  # A Secret with tls.crt, tls.key and ca.crt.
+  existingSecret: ""
+  # An issuer of cert-manager that fills in ca.crt, as in {kind: ClusterIssuer, name: internal-ca}.
+  issuerRef: {}
+  # Further DNS names under which clients reach the cluster.
+  extraNames: []
+
+# The users, by name. Each gets a random password in the Secret FULLNAME-user-NAME, unless `existingSecret` names a
+# Secret with the key `password`. A user who is removed from here is deleted.
+#   web: {roles: [readwrite]}
+users:
+  admin: {roles: [admin]}
+  # The chart's Jobs sign in as this user. Its password also lets them create the cluster.
+  helm: {roles: [admin]}
+  # These two exist only with backup.enabled and metrics.serviceMonitor.enabled.
+  backup: {roles: [backup]}
+  prometheus: {roles: [monitor]}
+# Roles besides admin, operator, monitor, backup, readwrite and readonly. A role that is removed from here stays.
+#   shop:
+#     keys: [{access: [read, write], namespace: redis-0, prefix: "shop:"}]
+#     channels: [{access: [read, write], prefix: "shop:"}]
+#     privileges: [scripts]
+roles: {}
+# The namespaces of keys. Redis database N is redis-N. `kind` (pinned or sharded) applies only to a new namespace.
+# A namespace or limit that is removed from here stays; `none` lifts a limit.
+#   redis-0: {maxBytes: 4GiB, maxKeys: none, evict: s3fifo, defaultTtl: 1h, kind: pinned}
+namespaces: {}
+# Settings of the whole cluster, as for `raftcache cluster set`. A setting that is removed from here keeps its value.
+#   replicas: 5
+#   heal.after: 30m
+clusterSettings: {}
+# Settings of each node, by section (docs/operating/settings.md). A change restarts the pods one at a time.
+#   limits: {value_bytes_max: 8MiB}
+settings: {}
+
+service:
+  type: ClusterIP
+  annotations: {}
+redis:
+  enabled: true
+  # The port of the Service.
+  port: 6379
+
+# These objects need the Prometheus Operator. `labels` are those by which your Prometheus selects them.
+metrics:
+  serviceMonitor:
+    enabled: false
+    interval: 30s
+    labels: {}
+  prometheusRule:
+    enabled: false
+    labels: {}
+    # The address of your copy of the repository, which turns each alert's runbook path into a link.
+    runbookBaseUrl: ""
+
+backup:
+  enabled: false
+  every: 24h
+  # The time of day in UTC, as in "03:00".
+  at: ""
+  # The number of backups to keep.
+  keep: 7
+  s3:
+    # As in s3://bucket/folder. Without it, backups go to a volume.
+    url: ""
+    # The address of a store other than Amazon's.
+    endpoint: ""
+    region: ""
+    # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    existingSecret: ""
+  # A ServiceAccount that has access to the bucket, in place of that Secret.
+  serviceAccountName: ""
+  persistence:
+    size: 64Gi
+    storageClass: ""
+    existingClaim: ""
+  # Fills a new cluster from the backups before it serves clients. It has no effect on a cluster that exists.
+  restore:
+    enabled: false
+    # The default is the newest backup.
+    name: ""
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+
+# The Jobs that create and configure the cluster.
+jobs:
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 256Mi}
+
+# `required` gives each pod a machine of its own. With `preferred`, one machine may hold all replicas of a shard.
+podAntiAffinity: required
+nodeAffinity: {}
+# The default spreads the pods over zones where that is possible.
+topologySpreadConstraints: []
+podDisruptionBudget:
+  enabled: true
+# How long a restarted pod must be ready before the next one stops. DNS caches may hold its old address for 30 s.
+minReadySeconds: 30
+podAnnotations: {}
+extraEnv: []
+
+# The remaining values also apply to the pods of Jobs and backups.
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}

@@ -1,0 +1,163 @@
+"""What the Helm chart renders agrees with the schemas, with itself, and with the program that it starts."""
+
+import importlib
+import json
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from deploy.monitoring.alerts import ALERTS
+from raftcache.cli.server.serve import FLAGS
+from raftcache.config import load
+from raftcache.server.supervisor import STOP_SECONDS
+from raftcache.version import VERSION
+from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
+from tests.framework.deployments.sandbox import PATH, require
+
+CHART = DEPLOY / "helm/raftcache"
+EVERYTHING = yaml.safe_load("""
+    tls: {issuerRef: {kind: ClusterIssuer, name: internal}, extraNames: [cache.example.com]}
+    backup: {enabled: true, at: "03:00", serviceAccountName: backups, restore: {enabled: true, name: "1"}}
+    metrics:
+      serviceMonitor: {enabled: true, labels: {release: prometheus}}
+      prometheusRule: {enabled: true, labels: {release: prometheus}, runbookBaseUrl: "https://example.com/"}
+    persistence: {storageClass: ssd}
+    service: {type: LoadBalancer, annotations: {a: b}}
+    imagePullSecrets: [{name: registry}]
+    podLabels: {team: shop}
+    podAnnotations: {a: b}
+    extraEnv: [{name: A, value: b}]
+    nodeSelector: {disk: ssd}
+    tolerations: [{operator: Exists}]
+    priorityClassName: high
+    nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: []}}
+    topologySpreadConstraints: [{topologyKey: rack, maxSkew: 1, whenUnsatisfiable: DoNotSchedule}]
+""")
+CUSTOM_KINDS = {"ServiceMonitor": "prometheus_operator", "PrometheusRule": "prometheus_operator"}
+CUSTOM_KINDS |= {"Certificate": "cert_manager"}
+
+Manifest = dict[str, Any]
+
+
+def render(values: dict[str, Any], release: str = "shop") -> list[Manifest]:
+    """Returns the objects of a release in the namespace `prod`. Raises: `ValueError` if Helm refuses the values."""
+    require("helm")
+    command = ["helm", "template", release, CHART, "--namespace=prod", "--set=image.repository=image", "--values=-"]
+    done = subprocess.run(
+        command, input=json.dumps(values), env={"PATH": PATH}, capture_output=True, text=True, check=False
+    )
+    if done.returncode:
+        raise ValueError(done.stderr)
+    return [each for each in yaml.safe_load_all(done.stdout) if each]
+
+
+def of_kind(objects: list[Manifest], *kinds: str) -> list[Manifest]:
+    return [each for each in objects if each["kind"] in kinds]
+
+
+def test_the_chart_and_its_guide_have_the_version_of_the_release() -> None:
+    """That version is the default tag of the image."""
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert (VERSION, VERSION.replace(".dev", "-dev")) == (chart["appVersion"], chart["version"])
+    assert {VERSION} == set(re.findall(r"\.com/raftcache:(\S+)", (TOP / "docs/operating/kubernetes.md").read_text()))
+
+
+@pytest.mark.deploy
+@pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
+def test_the_objects_satisfy_the_schemas(values: dict[str, Any], tmp_path: Path) -> None:
+    """They pass Kubernetes' schemas even under the longest release name, and a misspelt field does not."""
+    objects = [each for each in render(values, "x" * 53) if each["kind"] not in CUSTOM_KINDS]
+    assert all(len(each["metadata"]["name"]) <= 63 for each in objects)
+    validate = [BIN / "kubernetes-validate", "--strict", file := tmp_path / "objects.yaml"]
+    file.write_text(yaml.safe_dump_all(objects))
+    assert len(objects) == run(*validate).count("passed for resource")
+    file.write_text(yaml.safe_dump_all(of_kind(objects, "StatefulSet")).replace("livenessProbe", "lifenessProbe"))
+    assert subprocess.run(validate, capture_output=True, check=False).returncode
+
+
+@pytest.mark.deploy
+@pytest.mark.parametrize("kind", CUSTOM_KINDS)
+def test_custom_resources_satisfy_the_schemas_of_their_operators(kind: str) -> None:
+    """No operator runs in the tests, so only its schema can notice a misspelt field."""
+    model = getattr(importlib.import_module(f"cloudcoil.models.{CUSTOM_KINDS[kind]}.v1"), kind)
+    (found,) = of_kind(render(EVERYTHING), kind)
+    model.model_validate(found, extra="forbid")
+    found["spec"]["misspelt"] = 1
+    with pytest.raises(ValueError, match="misspelt"):
+        model.model_validate(found, extra="forbid")
+
+
+@pytest.mark.deploy
+def test_the_service_monitor_refers_to_what_exists() -> None:
+    """It selects one Service with its port, and names a password that is rendered and a host that is certified."""
+    objects = render(EVERYTHING)
+    (monitor,), (certificate,) = of_kind(objects, "ServiceMonitor"), of_kind(objects, "Certificate")
+    selector, (endpoint,) = monitor["spec"]["selector"]["matchLabels"], monitor["spec"]["endpoints"]
+    (service,) = [
+        each for each in of_kind(objects, "Service") if selector.items() <= each["metadata"]["labels"].items()
+    ]
+    assert endpoint["port"] in [port["name"] for port in service["spec"]["ports"]]
+    secrets = {each["metadata"]["name"]: each["data"] for each in of_kind(objects, "Secret")}
+    assert all(each["key"] in secrets[each["name"]] for each in endpoint["basicAuth"].values())
+    assert endpoint["tlsConfig"]["serverName"] in certificate["spec"]["dnsNames"]
+    assert certificate["spec"]["secretName"] == endpoint["tlsConfig"]["ca"]["secret"]["name"]
+
+
+@pytest.mark.deploy
+def test_alerts_select_only_the_series_of_their_release(tmp_path: Path) -> None:
+    """Each selector has the ServiceMonitor's job, and Prometheus still accepts all rules."""
+    require("promtool")
+    objects = render(EVERYTHING)
+    (monitor,), (rules,) = of_kind(objects, "ServiceMonitor"), of_kind(objects, "PrometheusRule")
+    job = monitor["spec"]["endpoints"][0]["relabelings"][0]["replacement"]
+    for rule in rules["spec"]["groups"][0]["rules"]:
+        assert {job} == set(re.findall(r'\b(?:raftcache_\w+|process_\w+|up\b)(?:\{job="(.*?)")?', rule["expr"]))
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules["spec"]))
+    assert f"{len(ALERTS)} rules found" in run("promtool", "check", "rules", tmp_path / "rules.yaml")
+
+
+@pytest.mark.deploy
+def test_pods_are_secure_by_default_and_stop_in_order() -> None:
+    """They require TLS and a password, see a renewed Secret, have time to drain, and are evicted one at a time."""
+    objects = render({})
+    (pods,), (budget,) = of_kind(objects, "StatefulSet"), of_kind(objects, "PodDisruptionBudget")
+    pod = pods["spec"]["template"]["spec"]
+    (server,) = pod["containers"]
+    options = [each.replace("$(POD)", "x").removeprefix("--").split("=", 1) for each in server["args"][1:]]
+    flags = [value.split("=") if name == "set" else (FLAGS[name.replace("-", "_")], value) for name, value in options]
+    config = load(flags=dict(flags))
+    assert (True, False) == (config.auth.required, config.tls.insecure)
+    assert not any("subPath" in mount for mount in server["volumeMounts"])
+    _, seconds = server["lifecycle"]["preStop"]["exec"]["command"]
+    assert int(seconds) + STOP_SECONDS < pod["terminationGracePeriodSeconds"]
+    assert {"maxUnavailable": 1, "selector": pods["spec"]["selector"]} == budget["spec"]
+
+
+@pytest.mark.deploy
+def test_nothing_is_random_with_existing_secrets() -> None:
+    """Tools that only render the chart would otherwise see a change each time."""
+    own = {"existingSecret": "mine"}
+    values = {"tls": own, "users": {"admin": own, "helm": own}}
+    assert render(values) == render(values)
+
+
+@pytest.mark.deploy
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"replicas": 5}, "replicas"),
+        ({"replicaCount": 0}, "replicaCount"),
+        ({"backup": {"every": "24"}}, "every"),
+        ({"backup": {"restore": {"enabled": True}}}, "needs backup.enabled"),
+        ({"users": {"helm": {"roles": ["monitor"]}}}, "needs the role admin"),
+        ({"tls": {"existingSecret": "a", "issuerRef": {"name": "b"}}}, "only one"),
+    ],
+)
+def test_wrong_values_are_refused(values: dict[str, Any], named: str) -> None:
+    """A mistake is named before anything is installed."""
+    with pytest.raises(ValueError, match=named):
+        render(values)
