@@ -238,8 +238,9 @@ endif
 ##@ Test the tests
 
 # make zoo BUGS="no_fsync no_dedup"            tries only these; the default is every bug, five times
+# make zoo JOBS=2                              uses two processes; the default is one per core
 zoo: setup ## Check that the simulator catches each deliberate bug.
-	$(BIN)/python -m tests.simulation.zoo_run $(BUGS)
+	$(BIN)/python -m tests.simulation.zoo_run $(if $(JOBS),--jobs $(JOBS)) $(BUGS)
 
 # make mutants MUTANTS="raftcache.raft.quorum.*"    tries only these; all take hours, and an interrupted run goes on where it was
 mutants: setup ## Check that the tests notice small changes of the code (mutmut).

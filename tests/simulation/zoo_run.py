@@ -7,11 +7,16 @@ a bug counts as caught if all five found it.
 from __future__ import annotations
 
 import argparse
+import gc
+import os
 import statistics
 import sys
 import time
 from collections import Counter as Tally
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
 
 from tests.framework.raft.vote_floor_model import Violation, explore
 from tests.simulation.faults.plan import (
@@ -61,7 +66,7 @@ class Catch:
     def row(self) -> str:
         """Returns the results as a row of a Markdown table."""
         caught = len(self.seconds)
-        by = ", ".join(f"{kind} {count}" if caught > 1 else kind for kind, count in self.by.most_common())
+        by = ", ".join(f"{kind} {times}" if caught > 1 else kind for kind, times in self.by.most_common())
         seconds = f"{statistics.median(self.seconds):.1f}" if self.seconds else "-"
         seeds = f"{statistics.median(self.seeds):.0f}" if self.seeds else "-"
         return f"| `{self.name}` | {BUGS[self.name].what} | {caught} of {caught + self.missed} | {seconds} | {seeds} | {by} |"
@@ -93,33 +98,45 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
     return None
 
 
+def run_trials(name: str, first_seed: int, *, trials: int, budget_s: float) -> Catch:
+    """Runs the trials for the named bug, each with seeds of its own, and returns their results."""
+    catch = Catch(name)
+    for trial in range(trials):
+        found = hunt(name, first_seed=first_seed + trial * SEEDS_PER_TRIAL, budget_s=budget_s)
+        if found is None:
+            catch.missed += 1
+        else:
+            kind, seconds, seeds = found
+            catch.by[kind] += 1
+            catch.seconds.append(seconds)
+            catch.seeds.append(seeds)
+    return catch
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("bugs", nargs="*", help="names; without any, all of them")
     parser.add_argument("--trials", type=int, default=TRIALS)
     parser.add_argument("--budget", type=float, default=BUDGET_S, help="seconds of CPU time per trial")
     parser.add_argument("--first", type=int, default=int(time.time()), help="seeds count from here")
+    parser.add_argument(
+        "--jobs", type=int, default=len(os.sched_getaffinity(0)), help="processes; the default is one per core"
+    )
     arguments = parser.parse_args()
     unknown = sorted(set(arguments.bugs) - BUGS.keys())
     if unknown:
         parser.error(f"no such bug: {', '.join(unknown)}; there are: {', '.join(BUGS)}")
     print(f"seeds from {arguments.first}, at most {arguments.budget:.0f} s of CPU time per trial\n")
     print("| bug | what is broken | caught | median s | median seeds | by |\n|---|---|---|---|---|---|", flush=True)
+    names = arguments.bugs or [name for name in BUGS if BUGS[name].habitat != "tests"]
+    first_seeds = count(arguments.first, arguments.trials * SEEDS_PER_TRIAL)
+    try_bug = partial(run_trials, trials=arguments.trials, budget_s=arguments.budget)
     missed = 0
-    for place, name in enumerate(arguments.bugs or [name for name in BUGS if BUGS[name].habitat != "tests"]):
-        catch = Catch(name)
-        for trial in range(arguments.trials):
-            first_seed = arguments.first + (place * arguments.trials + trial) * SEEDS_PER_TRIAL
-            found = hunt(name, first_seed=first_seed, budget_s=arguments.budget)
-            if found is None:
-                catch.missed += 1
-            else:
-                kind, seconds, seeds = found
-                catch.by[kind] += 1
-                catch.seconds.append(seconds)
-                catch.seeds.append(seeds)
-        missed += bool(catch.missed)
-        print(catch.row(), flush=True)
+    # Freezing keeps the garbage collector from scanning the imported modules between two seeds.
+    with ProcessPoolExecutor(arguments.jobs, initializer=gc.freeze) as pool:
+        for catch in pool.map(try_bug, names, first_seeds):
+            missed += catch.missed
+            print(catch.row(), flush=True)
     return 1 if missed else 0
 
 
