@@ -159,6 +159,10 @@ class InvariantChecker:
             if seen.shard == shard
         }
 
+    def is_stateless(self, replica: ReplicaId) -> bool:
+        """Returns whether the replica had lost its state and was waiting for a snapshot when it last ran."""
+        return self._seen[replica].raft.snapshot_wanted
+
     # --- What clients see ---------------------------------------------------------------------------------------------
 
     def written(self, node: SimulatedNode, shard: ShardId, index: Index) -> None:

@@ -140,12 +140,15 @@ def _somebody_can_win(shard: ShardId, core: frozenset[NodeId], world: World) -> 
 
     A majority alone does not ensure that. A learner may have the newest log without knowing that it was promoted. Then
     the others need its vote and do not get it, and it does not campaign itself.
+
+    The vote of a replica without a state counts however long its log is, because it offers that log to the candidate.
     """
     inside = {replica for node in core for replica in world.replicas_of(world.nodes[node])}
     known = {replica: found for replica, found in world.checker.last_known_logs(shard).items() if replica in inside}
     for candidate, (end, configuration) in known.items():
         halves = [half for half in (configuration.voters, configuration.voters_outgoing) if half]
-        votes = [sum(voter in known and known[voter][0] <= end for voter in half) for half in halves]
+        willing = {voter for voter in known if known[voter][0] <= end or world.checker.is_stateless(voter)}
+        votes = [len(willing.intersection(half)) for half in halves]
         if any(candidate in half for half in halves) and all(
             count >= majority_of(len(half)) for count, half in zip(votes, halves, strict=True)
         ):
