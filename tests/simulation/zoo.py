@@ -179,12 +179,8 @@ class Bug:
     apply: Callable[[Patches], None]
     habitat: str | None = None
     """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
-    with the balancer, "replicas" in those that also change the replica count,
-    "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
-    checkpoints, "queue", "pop" and "hash" in worlds with that Redis workload, "splits" in worlds with many splits
-    (a feature workload's name may follow), "caches" in worlds for caching clients (a scenario's name
-    follows), a damage budget's name in worlds with that
-    budget, and None in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
+    with the balancer, a key of `zoo_run.SPECIAL_PLANS` in the worlds with those plans, and None in any world.
+    "tests" means that a test catches it by name, and `make zoo` leaves it out.
     """
 
 
@@ -252,7 +248,7 @@ def records_without_checksums(patch: Patches) -> None:
     patch.set(layout, "is_sealed", lambda record_key, record: True)
 
 
-@_bug("the log is read back without looking at its checksums", "pitfall 38; NATS, NuRaft #185")
+@_bug("the log is read back without looking at its checksums", "pitfall 38; NATS, NuRaft #185", "flipped log bits")
 def log_without_checksums(patch: Patches) -> None:
     original = format.read_batch
 
@@ -269,7 +265,7 @@ def log_without_checksums(patch: Patches) -> None:
     patch.set(recovery, "read_batch", read_batch)
 
 
-@_bug("recovery does not cut what a new leader replaced", "pitfall 26; etcd #22442")
+@_bug("recovery does not cut what a new leader replaced", "pitfall 26; etcd #22442", "failovers")
 def truncation_not_replayed(patch: Patches) -> None:
     original = recovery._Replay._entries
 
@@ -281,7 +277,11 @@ def truncation_not_replayed(patch: Patches) -> None:
     patch.set(recovery._Replay, "_entries", keep)
 
 
-@_bug("recovery does not read what later batches say was synced", "a torn tail that was acknowledged; found by review")
+@_bug(
+    "recovery does not read what later batches say was synced",
+    "a torn tail that was acknowledged; found by review",
+    "log gaps",
+)
 def watermarks_ignored(patch: Patches) -> None:
     original = format.read_batch
 
@@ -394,7 +394,7 @@ def snapshot_keeps_its_pin(patch: Patches) -> None:
     original = patch.set(StateStore, "begin_snapshot", begin_snapshot)
 
 
-@_bug("a replica without a state does not offer its log", "one flipped bit and one dead node", "checkpoints")
+@_bug("a replica without a state does not offer its log", "one flipped bit and one dead node", "stateless voter")
 def log_not_offered(patch: Patches) -> None:
     patch.set(log_refill.LogRefill, "_offer_log", lambda self, replica: None)
 
@@ -402,7 +402,7 @@ def log_not_offered(patch: Patches) -> None:
 # --- Repair of the log ------------------------------------------------------------------------------------------------
 
 
-@_bug("a damaged log is cut, and its replica goes on as if it were whole", "NuRaft #185", "minority")
+@_bug("a damaged log is cut, and its replica goes on as if it were whole", "NuRaft #185", "log gaps")
 def damage_cut_silently(patch: Patches) -> None:
     patch.set(Wal, "floor", lambda self, replica: None)
 
@@ -416,13 +416,13 @@ def last_batch_taken_for_torn(patch: Patches) -> None:
     patch.set(recovery, "is_damaged_batch", lambda content, offset: False)
 
 
-@_bug("a restart drops the vote floor", "a floor that lives in memory", "minority")
+@_bug("a restart drops the vote floor", "a floor that lives in memory", "log gaps")
 def floor_not_persisted(patch: Patches) -> None:
     original = hard_state._encode_summary
     patch.set(hard_state, "_encode_summary", lambda summary: original(replace(summary, floors={})))
 
 
-@_bug("a gap is taken to hide nothing that no later record names", "a floor that is too low", "minority")
+@_bug("a gap is taken to hide nothing that no later record names", "a floor that is too low", "log gaps")
 def gap_hides_nothing(patch: Patches) -> None:
     class NeverCleared(set[ReplicaId]):
         def clear(self) -> None:
@@ -435,12 +435,12 @@ def gap_hides_nothing(patch: Patches) -> None:
     original = patch.set(salvage._Salvage, "_read_ends", read_ends)
 
 
-@_bug("sound entries behind a gap are thrown away", "truncation at the first bad record", "scattered")
+@_bug("sound entries behind a gap are thrown away", "truncation at the first bad record", "gaps in all logs")
 def remnants_dropped(patch: Patches) -> None:
     patch.set(Wal, "remnants", lambda self, replica: [])
 
 
-@_bug("only a leader refills a damaged log", "an incomplete log without protocol-aware recovery", "scattered")
+@_bug("only a leader refills a damaged log", "an incomplete log without protocol-aware recovery", "gaps in all logs")
 def no_log_refill(patch: Patches) -> None:
     for module in (log_repair, log_refill):
         patch.set(module, "next_fetch", lambda committed, own, offers, floor: None)
@@ -449,18 +449,18 @@ def no_log_refill(patch: Patches) -> None:
 @_bug(
     "a replica that lost the end of its log waits for a new term",
     "a log that stays incomplete under a stable leader",
-    "minority",
+    "lost log ends",
 )
 def open_floor_stays(patch: Patches) -> None:
     patch.set(Raft, "lower_vote_floor", lambda self, end: None)
 
 
-@_bug("a damaged segment stays on the disk", "damage adds up until a majority has it", "minority")
+@_bug("a damaged segment stays on the disk", "damage adds up until a majority has it", "log gaps")
 def segment_not_vacated(patch: Patches) -> None:
     patch.set(Wal, "evacuate", lambda self: None)
 
 
-@_bug("the second copy of the hard state is never read", "one file for term and vote", "minority")
+@_bug("the second copy of the hard state is never read", "one file for term and vote", "damaged hard state")
 def one_hard_state_copy(patch: Patches) -> None:
     def load(disk: Any, path: str, copy: int, *, cluster: Any, node: Any) -> Any:
         return None if copy else original(disk, path, copy, cluster=cluster, node=node)
@@ -468,7 +468,7 @@ def one_hard_state_copy(patch: Patches) -> None:
     original = patch.set(hard_state, "_load", load)
 
 
-@_bug("a batch's checksum does not cover its segment", "a doubled or swapped file passes", "minority")
+@_bug("a batch's checksum does not cover its segment", "a doubled or swapped file passes", "misplaced segments")
 def checksum_without_segment(patch: Patches) -> None:
     patch.set(format, "_SEED", struct.Struct("<Q?"))
 
@@ -611,7 +611,7 @@ def votes_for_everybody(patch: Patches) -> None:
     patch.set(Raft, "_on_request_vote", on_request_vote)
 
 
-@_bug("a vote does not ask how complete the candidate's log is", "Raft §5.4.1")
+@_bug("a vote does not ask how complete the candidate's log is", "Raft §5.4.1", "lagging candidate")
 def vote_without_log_check(patch: Patches) -> None:
     patch.set(RaftLog, "is_up_to_date", lambda self, *, last_term, last_index: True)
 
@@ -643,7 +643,11 @@ def truncate_always(patch: Patches) -> None:
     patch.set(Raft, "_skip_known_entries", drop_known)
 
 
-@_bug("heartbeats carry a commit index that the follower's log need not agree with", "Raft figure 2, AppendEntries 5")
+@_bug(
+    "heartbeats carry a commit index that the follower's log need not agree with",
+    "Raft figure 2, AppendEntries 5",
+    "failovers",
+)
 def heartbeat_commit_unclamped(patch: Patches) -> None:
     def broadcast(self: Raft, *, voters_only: bool) -> None:
         for peer in self.progress:
@@ -657,7 +661,7 @@ def heartbeat_commit_unclamped(patch: Patches) -> None:
 # --- Reads ------------------------------------------------------------------------------------------------------------
 
 
-@_bug("a leader answers reads at once, without asking whether it still leads", "pitfall 17")
+@_bug("a leader answers reads at once, without asking whether it still leads", "pitfall 17", "paused leaseholders")
 def stale_leader_reads(patch: Patches) -> None:
     _read_without_a_round(patch, RaftRole.LEADER)
 
@@ -672,7 +676,7 @@ def _read_without_a_round(patch: Patches, role: RaftRole) -> None:
     original = patch.set(PendingReads, "start_round", start_round)
 
 
-@_bug("a new leader serves reads before it has committed in its term", "pitfall 13; etcd #7331")
+@_bug("a new leader serves reads before it has committed in its term", "pitfall 13; etcd #7331", "failovers")
 def read_before_first_commit(patch: Patches) -> None:
     has_ready = Raft.has_ready
 
@@ -687,7 +691,11 @@ def read_before_first_commit(patch: Patches) -> None:
     patch.set(Raft, "has_ready", lambda self: has_ready(self) or bool(self._reads.waiting))
 
 
-@_bug("a leader looks up its lease by the time of its last message or tick", "a cached clock; thesis §6.4.1", "leases")
+@_bug(
+    "a leader looks up its lease by the time of its last message or tick",
+    "a cached clock; thesis §6.4.1",
+    "paused leaseholders",
+)
 def lease_by_an_old_clock(patch: Patches) -> None:
     read_index = Raft.read_index
 
@@ -697,7 +705,9 @@ def lease_by_an_old_clock(patch: Patches) -> None:
     patch.set(Raft, "read_index", by_an_old_clock)
 
 
-@_bug("voters vote although they have just heard a leader", "thesis §4.2.3, on which leases rely", "leases")
+@_bug(
+    "voters vote although they have just heard a leader", "thesis §4.2.3, on which leases rely", "isolated leaseholders"
+)
 def promise_ignored(patch: Patches) -> None:
     patch.set(Raft, "_in_vote_embargo", lambda self: self.role is RaftRole.LEADER)
 
@@ -708,7 +718,7 @@ def lease_by_own_timeout(patch: Patches) -> None:
     patch.set(RaftConfig, "lease_ns", property(lambda self: self.vote_embargo_ns * 9 // 10))
 
 
-@_bug("a learner's answer counts for a read", "pitfall 33, on the way of a read")
+@_bug("a learner's answer counts for a read", "pitfall 33, on the way of a read", "learners")
 def learner_confirms_reads(patch: Patches) -> None:
     def confirm_reads(self: Raft) -> None:
         if not self._reads.pending:
@@ -791,7 +801,7 @@ def follower_reads_by_log_time(patch: Patches) -> None:
 # --- Leases and locks ---------------------------------------------------------------------------------------------------
 
 
-@_bug("a keep-alive is acknowledged, and not stored", "etcd: keep-alives live in the leader's memory")
+@_bug("a keep-alive is acknowledged, and not stored", "etcd: keep-alives live in the leader's memory", "lease")
 def keep_alive_not_stored(patch: Patches) -> None:
     def retime(self: KeyTable, key: bytes, namespace: int, lifetime: Lifetime, *kind: object) -> None:
         if namespace != LEASES:
@@ -800,7 +810,7 @@ def keep_alive_not_stored(patch: Patches) -> None:
     original = patch.set(KeyTable, "set_lifetime", retime)
 
 
-@_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round")
+@_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round", "lock")
 def newest_claim_holds(patch: Patches) -> None:
     def queue(table: KeyTable, lock: bytes) -> list[int]:
         return [lease for lease in reversed(table.lock_claims(lock)) if table.is_lease_alive(lease)]
@@ -808,7 +818,7 @@ def newest_claim_holds(patch: Patches) -> None:
     patch.set(leases, "queue", queue)
 
 
-@_bug("a slot forgets the tokens that it has seen", "Jepsen on etcd 3.4.3: locks without fencing lose updates")
+@_bug("a slot forgets the tokens that it has seen", "Jepsen on etcd 3.4.3: locks without fencing lose updates", "lock")
 def fence_not_raised(patch: Patches) -> None:
     patch.set(leases, "raise_fence", lambda table, key, value: None)
 
@@ -816,7 +826,7 @@ def fence_not_raised(patch: Patches) -> None:
 # --- Eviction -----------------------------------------------------------------------------------------------------------
 
 
-@_bug("a victim is evicted though it was written after the choice", "a check by the proposer only")
+@_bug("a victim is evicted though it was written after the choice", "a check by the proposer only", "evict")
 def rewritten_victim_evicted(patch: Patches) -> None:
     def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
         original(self, keys, namespace, self.revision)
@@ -824,7 +834,7 @@ def rewritten_victim_evicted(patch: Patches) -> None:
     original = patch.set(KeyTable, "evict", evict)
 
 
-@_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`")
+@_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")
 def victims_chosen_at_apply(patch: Patches) -> None:
     def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
         ranking = self.eviction_policies.get(namespace)
@@ -836,7 +846,7 @@ def victims_chosen_at_apply(patch: Patches) -> None:
 # --- Expiry -------------------------------------------------------------------------------------------------------------
 
 
-@_bug("a new leader takes its wall clock for the shard's time", "Redis: a replica with a fast clock is promoted")
+@_bug("a new leader takes its wall clock for the shard's time", "Redis: a replica with a fast clock is promoted", "ttl")
 def time_by_wall_clock(patch: Patches) -> None:
     def settle(self: ClockSync, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
         original(self, replica, poll, now_ns)
@@ -845,12 +855,12 @@ def time_by_wall_clock(patch: Patches) -> None:
     original = patch.set(ClockSync, "_set_shard_time", settle)
 
 
-@_bug("a leader hides keys by its own estimate of the time", "the next leader brings them back")
+@_bug("a leader hides keys by its own estimate of the time", "the next leader brings them back", "ttl")
 def expired_by_estimate(patch: Patches) -> None:
     patch.set(StateMachine, "hid_early", False)
 
 
-@_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated")
+@_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated", "ttl")
 def renewal_not_logged(patch: Patches) -> None:
     patch.set(node_reads, "needs_renewal", lambda entry: False)
 
@@ -858,7 +868,7 @@ def renewal_not_logged(patch: Patches) -> None:
 # --- Watch --------------------------------------------------------------------------------------------------------------
 
 
-@_bug("events for a stalled watcher are dropped", "etcd #17529: a starved stream loses events")
+@_bug("events for a stalled watcher are dropped", "etcd #17529: a starved stream loses events", "watch")
 def slow_watcher_skipped(patch: Patches) -> None:
     def tell(self: ShardFeed, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
         if cursor.watcher.sink.accepts_events():
@@ -867,12 +877,18 @@ def slow_watcher_skipped(patch: Patches) -> None:
     original = patch.set(ShardFeed, "_send_events", tell)
 
 
-@_bug("a watcher that comes back goes on from now", "Redis: keyspace notifications are lost between connections")
+@_bug(
+    "a watcher that comes back goes on from now", "Redis: keyspace notifications are lost between connections", "watch"
+)
 def watch_resumes_from_now(patch: Patches) -> None:
     patch.set(hub, "WatchCursor", lambda *given, from_now: WatchCursor(*given, from_now=True))
 
 
-@_bug("a watcher begins at the revision of the nearest replica", "a follower that lags reports old writes as news")
+@_bug(
+    "a watcher begins at the revision of the nearest replica",
+    "a follower that lags reports old writes as news",
+    "lagging watches",
+)
 def now_of_a_follower(patch: Patches) -> None:
     def read_revision(self: hub.WatchHub, feed: ShardFeed) -> None:
         from_now = all(cursor.from_now for cursor in feed.unconfirmed)
@@ -886,7 +902,7 @@ def now_of_a_follower(patch: Patches) -> None:
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------
 
 
-@_bug("the state machine forgets what it answered to a session", "pitfall 31; etcd #14890")
+@_bug("the state machine forgets what it answered to a session", "pitfall 31; etcd #14890", "failovers")
 def no_dedup(patch: Patches) -> None:
     admit = SessionTable.admit
 
@@ -900,7 +916,7 @@ def no_dedup(patch: Patches) -> None:
     patch.set(SessionTable, "admit", forgetful)
 
 
-@_bug("a session forgets one reply more than was acknowledged", "off by one; found by review")
+@_bug("a session forgets one reply more than was acknowledged", "off by one; found by review", "retried pipelines")
 def one_reply_too_many(patch: Patches) -> None:
     acknowledge = SessionTable._acknowledge
 
@@ -916,7 +932,9 @@ def one_reply_too_many(patch: Patches) -> None:
 
 
 @_bug(
-    "which replies were acknowledged is not kept over a restart", "a copy that comes late is new again; found by review"
+    "which replies were acknowledged is not kept over a restart",
+    "a copy that comes late is new again; found by review",
+    "retried pipelines",
 )
 def acknowledgements_forgotten(patch: Patches) -> None:
     decode = sessions._decode
@@ -929,7 +947,11 @@ def acknowledgements_forgotten(patch: Patches) -> None:
     patch.set(sessions, "_decode", forgetful)
 
 
-@_bug("a write that was proposed and lost its leader is reported as failed", "'when in doubt, indefinite'; Raft §8")
+@_bug(
+    "a write that was proposed and lost its leader is reported as failed",
+    "'when in doubt, indefinite'; Raft §8",
+    "failovers",
+)
 def failed_instead_of_unknown(patch: Patches) -> None:
     patch.set(PendingRequests, "fail", PendingRequests.refuse)
 
@@ -970,7 +992,7 @@ def writes_untold(patch: Patches) -> None:
     patch.set(KeyTable, "write", write)
 
 
-@_bug("a state comes back with an applied index that is one behind its data", "pitfall 42; etcd 3.5")
+@_bug("a state comes back with an applied index that is one behind its data", "pitfall 42; etcd 3.5", "failovers")
 def applied_index_apart(patch: Patches) -> None:
     original = ReplicaLifecycle._load_state
 
@@ -1045,7 +1067,7 @@ def memory_unwatched(patch: Patches) -> None:
 # --- Membership ---------------------------------------------------------------------------------------------------------
 
 
-@_bug("a removed voter is still sent entries, and its acknowledgements count", "pitfall 7; Ongaro 2015")
+@_bug("a removed voter is still sent entries, and its acknowledgements count", "pitfall 7; Ongaro 2015", "learners")
 def removed_node_counted(patch: Patches) -> None:
     rebuild = Raft._rebuild_progress
 
@@ -1066,7 +1088,7 @@ def removed_node_counted(patch: Patches) -> None:
     patch.set(Raft, "_maybe_commit", maybe_commit)
 
 
-@_bug("a learner's acknowledgements count", "pitfall 33")
+@_bug("a learner's acknowledgements count", "pitfall 33", "learners")
 def learner_counted(patch: Patches) -> None:
     def maybe_commit(self: Raft) -> None:
         reached = sorted(progress.match for progress in self.progress.values())
@@ -1078,7 +1100,7 @@ def learner_counted(patch: Patches) -> None:
     patch.set(Raft, "_maybe_commit", maybe_commit)
 
 
-@_bug("two voters are exchanged without a joint configuration", "thesis §4.1; pitfall 3")
+@_bug("two voters are exchanged without a joint configuration", "thesis §4.1; pitfall 3", "learners")
 def joint_configuration_skipped(patch: Patches) -> None:
     original = configuration.change_configuration
 
@@ -1089,7 +1111,7 @@ def joint_configuration_skipped(patch: Patches) -> None:
     patch.set(core, "change_configuration", changed)
 
 
-@_bug("a configuration that was truncated stays in force", "thesis §4.1; pitfall 4")
+@_bug("a configuration that was truncated stays in force", "thesis §4.1; pitfall 4", "truncated changes")
 def truncated_configuration_stays(patch: Patches) -> None:
     def drop_known(self: Raft, entries: list[LogEntry]) -> list[LogEntry]:
         for at, entry in enumerate(entries):
@@ -1103,7 +1125,7 @@ def truncated_configuration_stays(patch: Patches) -> None:
     patch.set(Raft, "_skip_known_entries", drop_known)
 
 
-@_bug("a shard borrows quota before its lender has given it up", "shares add up to the limit at most")
+@_bug("a shard borrows quota before its lender has given it up", "shares add up to the limit at most", "quota")
 def share_lent_twice(patch: Patches) -> None:
     patch.set(quota_allocator, "next_shares", quota_shares.ideal_shares)
 
@@ -1245,7 +1267,7 @@ def lost_change_not_compared(patch: Patches) -> None:
     _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))
 
 
-@_bug("a child applies copied records that come twice or late", "old values overwrite newer ones", "splits")
+@_bug("a child applies copied records that come twice or late", "old values overwrite newer ones", "repeated imports")
 def import_not_numbered(patch: Patches) -> None:
     _alter_command(patch, ImportRecords, lambda command, owner, table: replace(command, number=owner.import_number + 1))
 
@@ -1288,7 +1310,7 @@ def revision_of_newest_record(patch: Patches) -> None:
     _alter_command(patch, OpenShard, alter)
 
 
-@_bug("a cancel drops the children before `AbortSplit` is applied", "the parent's log decides a split", "splits")
+@_bug("a cancel drops the children before `AbortSplit` is applied", "the parent's log decides a split", "late cancels")
 def cancel_without_abort(patch: Patches) -> None:
     def cancelled(metadata: ClusterMetadata, parent: ShardMetadata) -> ClusterMetadata:
         assert isinstance(parent.change, Split), "only splits are cancelled here"
@@ -1427,7 +1449,7 @@ def split_shard_not_saved(patch: Patches) -> None:
     patch.set(BackupManifest, "check_slots", lambda self, *, path: None)
 
 
-@_bug("a backup saves the children of a saved shard too, and checks no slots", "each slot once", "splits backup")
+@_bug("a backup saves the children of a saved shard too, and checks no slots", "each slot once", "resumed backups")
 def children_saved_beside_parent(patch: Patches) -> None:
     def choose_sources(cluster: Any, manifest: BackupManifest, failed: Any) -> Any:
         owners = {shard.shard for shard in cluster.shards if shard.ranges}
@@ -1438,7 +1460,7 @@ def children_saved_beside_parent(patch: Patches) -> None:
     patch.set(BackupManifest, "check_slots", lambda self, *, path: None)
 
 
-@_bug("a backup copies a replica that may be closed, filling or behind", "it lacks writes", "splits backup")
+@_bug("a backup copies a replica that may be closed, filling or behind", "it lacks writes", "lagging backups")
 def saved_without_read_barrier(patch: Patches) -> None:
     async def read_barrier(self: BackupAdmin, shard: ShardId) -> Any:
         return SimpleNamespace(index=0)
@@ -1777,7 +1799,7 @@ def scrub_reads_the_cache(patch: Patches) -> None:
 # --- Identity ---------------------------------------------------------------------------------------------------------
 
 
-@_bug("a process on a copy of a node's data directory is taken for the node", "etcd #13509")
+@_bug("a process on a copy of a node's data directory is taken for the node", "etcd #13509", "copied directory")
 def copy_let_in(patch: Patches) -> None:
     patch.set(BootHistory, "has_reached", lambda self, seen: True)
 

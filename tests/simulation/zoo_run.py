@@ -21,13 +21,14 @@ from itertools import count
 from tests.framework.raft.vote_floor_model import Violation, explore
 from tests.simulation.faults.plan import (
     CACHE_SCENARIOS,
+    TARGETED_PLANS,
     caching,
     changing_replica_count,
     checkpointing,
     draw_plan,
-    leased,
     reading_at_followers,
     splitting,
+    targeted,
     with_caches,
 )
 from tests.simulation.run import run
@@ -39,8 +40,9 @@ BUDGET_S = 60.0
 SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
 SPECIAL_PLANS = (
-    {"leases": leased, "followers": reading_at_followers, "checkpoints": checkpointing}
+    {"followers": reading_at_followers, "checkpoints": checkpointing}
     | {name: lambda seed, name=name: plan_with(seed, name) for name in REDIS_FEATURES}
+    | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {"replicas": changing_replica_count, "splits": splitting}
     | {f"caches {name}": lambda seed, name=name: caching(seed, name) for name in CACHE_SCENARIOS}
     | {"caches splits": lambda seed: with_caches(splitting(seed))}
@@ -86,9 +88,9 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
                 return f"model: {str(violation).partition(':')[0]}", time.process_time() - started, 0
             return None
         for seeds in range(1, SEEDS_PER_TRIAL):
-            seed, budget = first_seed + seeds, None if habitat in ("tests", "planner") else habitat
+            seed = first_seed + seeds
             special = SPECIAL_PLANS.get(habitat or "")
-            plan = special(seed) if special else draw_plan(seed, budget=budget, planner=habitat == "planner")
+            plan = special(seed) if special else draw_plan(seed, planner=habitat == "planner")
             verdict = run(seed, plan)
             took = time.process_time() - started
             if verdict.problems:

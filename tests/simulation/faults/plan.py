@@ -54,6 +54,10 @@ plans must not change.
 """
 FIRST_CACHE_SEED = 1_798_514_000
 """The lowest seed that may draw caching clients. Tests name lower seeds, whose plans must not change."""
+FIRST_TARGETED_SEED = 1_798_530_000
+"""The lowest seed that may draw one of the `TARGETED_PLANS`. Tests name lower seeds, whose plans must not change."""
+TARGETED_SHARE = 0.3
+"""The share of the seeds that do. Those plans are short, so their share of the CPU time is far smaller."""
 CACHE_SHARE = 0.3
 CACHE_DRIFT_PERCENT = 11
 """How wrong the rate of each clock may be for the client cache."""
@@ -252,6 +256,10 @@ class Plan:
     """Whether the balancer submits the splits, and not that operator."""
     calls_all_shards: bool = False
     """Whether the seed also draws from the workloads in `workloads.all_shards`."""
+    interrupts_backups: bool = False
+    """Whether backups often fail at their first or last step, and must be resumed."""
+    repeats_imports: bool = False
+    """Whether the children of a split get their first copied records once more when the copy is almost complete."""
     split_retention_ms: int = ClusterSettings().split_retention_ms
     copy_bytes_per_second: int = 0
     """The setting `jobs.bytes-per-second`, which paces the copy of a split."""
@@ -331,7 +339,14 @@ def draw_plan(
     fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints. Two fifths of all
     these also split shards, and with `splits` all do. Three tenths have caching clients, and with `caches` all have; a
     third of those get the plan of one of the `CACHE_SCENARIOS`.
+
+    These shares leave out the seeds that get one of the `TARGETED_PLANS`, which is used only if it fits the arguments.
     """
+    draw = random.Random(f"is targeted {seed}")
+    if seed >= FIRST_TARGETED_SEED and draw.random() < TARGETED_SHARE and not (planner or caches):
+        plan = targeted(seed, draw.choice(list(TARGETED_PLANS)))
+        if budget in (None, plan.budget) and (plan.split_every_ms or not splits) and plan.safety_ms <= safety_ms:
+            return plan
     draw = random.Random(f"caches {seed}")
     caches |= draw.random() < CACHE_SHARE and seed >= FIRST_CACHE_SEED
     if caches and budget is None and not planner and draw.random() < 1 / 3:
@@ -656,6 +671,197 @@ def with_caches(plan: Plan) -> Plan:
         delegation_ms=draw.choice(scenario.delegations_ms),
         copies_max=40 if draw.random() < 0.1 else plan.copies_max,
     )
+
+
+def targeted(seed: int, name: str) -> Plan:
+    """Returns the seed's variant of the named one of the `TARGETED_PLANS`, on three fast nodes with few clients."""
+    draw = random.Random(f"targeted {seed}")
+    plan = replace(
+        _draw_plan(seed, 5_000),
+        faults=(),
+        settings=EngineSettings(
+            election_timeout_ticks=5, heartbeat_ticks=1, quiesce_after_ticks=0, sync_inline_below_ns=-1
+        ),
+        nodes=3,
+        spares=0,
+        shards=1,
+        loss=0.0,
+        delay_ms_max=draw.choice([1, 10]),
+        sync_ms_max=draw.choice([2, 20]),
+        turn_us_max=0,
+        one_at_a_time=False,
+        left_out="none",
+        operate_every_ms=0,
+        clones=False,
+        flips_node=0,
+        degraded="",
+        read_leases=False,
+        features=(),
+        clients=2,
+        client_timeout_ms=400,
+        faithful=False,
+        counters=0,
+        pipelines=0,
+        pause_ms_max=120,
+        reads=0.2,
+        value_bytes_max=1,
+    )
+    script = _Script(draw, plan.safety_ms)
+    plan = TARGETED_PLANS[name](plan, script)
+    return replace(plan, faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)))
+
+
+def _stateless_voter(plan: Plan, script: _Script) -> Plan:
+    """One node falls behind, and another loses its state just before the liveness phase. If the third is left out, the
+    replica with the longest log cannot lead.
+    """
+    lagging, stateless = script.draw.sample([1, 2, 3], 2)
+    script.faults += [
+        Fault(script.draw.randrange(2_500, 3_500), "isolate", lagging, for_ms=plan.safety_ms),
+        Fault(plan.safety_ms - 1, "refuse state", stateless, number=1),
+    ]
+    return replace(plan, flips_node=stateless, left_out=script.draw.choice(["down", "cut"]))
+
+
+def _damaged_node(plan: Plan, script: _Script, *, target: str, kinds: tuple[str, ...]) -> Plan:
+    """One node crashes again and again under load, and each time a file of `target` gets one of the `kinds` of damage."""
+    draw, node = script.draw, script.draw.randint(1, 3)
+    for at_ms in range(draw.randrange(1_500, 2_000), plan.safety_ms, draw.choice([500, 800])):
+        script.faults += [
+            Fault(at_ms - 1, "crash", node, for_ms=10, how=draw.choice(ENDS)),
+            Fault(at_ms, f"damage {target}", node, how=draw.choice(kinds), number=draw.getrandbits(30)),
+        ]
+    return replace(plan, budget="minority", shards=draw.choice([2, 3]), value_bytes_max=700)
+
+
+def _damaged_cluster(plan: Plan, script: _Script) -> Plan:
+    """All nodes crash at once and lose different parts of their logs, so that none can lead before a repair."""
+    draw, at_ms = script.draw, plan.safety_ms - 200
+    script.faults.append(Fault(at_ms - 1, "crash all", for_ms=50, how=draw.choice(ENDS)))
+    script.faults += [
+        Fault(at_ms, "damage log", node, how="lost write", number=draw.getrandbits(30)) for node in [1, 2, 3] * 3
+    ]
+    return replace(plan, budget="scattered")
+
+
+def _failovers(plan: Plan, script: _Script) -> Plan:
+    """Leaders are cut off with writes in flight, and nodes restart from checkpoints and from logs that were truncated."""
+    draw = script.draw
+    script.every(900, lambda t: Fault(t, "isolate leader", for_ms=draw.choice([700, 1_200]), number=1))
+    script.every(700, lambda t: Fault(t, "checkpoint", draw.randint(1, 3), number=1))
+    script.faults.append(Fault(plan.safety_ms - 1, "crash all", for_ms=10, how=draw.choice(ENDS)))
+    return replace(plan, clients=4, client_timeout_ms=3_000, counters=1, reads=0.5, delay_ms_max=10, sync_ms_max=40)
+
+
+def _membership_changes(plan: Plan, script: _Script, *, kind: str) -> Plan:
+    """An operator keeps changing the members, and faults of this `kind` cut off the leaders in the middle of that."""
+    script.faults += [Fault(at_ms, kind, for_ms=3_000) for at_ms in (0, 3_500)]
+    return replace(plan, spares=1, shards=2, operate_every_ms=150, delay_ms_max=30)
+
+
+def _lagging_candidate(plan: Plan, script: _Script) -> Plan:
+    """A node that has missed entries returns just when the leader crashes."""
+    draw = script.draw
+    for at_ms in range(1_000, plan.safety_ms - 700, 1_500):
+        script.faults += [
+            Fault(at_ms, "isolate", draw.randint(1, 3), for_ms=700),
+            Fault(at_ms + 690, "crash leader", for_ms=200, how=draw.choice(ENDS), number=1),
+        ]
+    return plan
+
+
+def _retried_pipelines(plan: Plan, script: _Script) -> Plan:
+    """A session has several commands in flight while messages get lost. One replica keeps restarting from a new
+    checkpoint, so that the first command that it applies is sometimes a late duplicate.
+    """
+    node = script.draw.randint(1, 3)
+    for at_ms in range(1_500, plan.safety_ms, 200):
+        script.faults += [Fault(at_ms, "checkpoint", node, number=1), Fault(at_ms + 80, "lose state", node, number=1)]
+    return replace(plan, clients=0, pipelines=1, pipeline_window=4, pause_ms_max=20, delay_ms_max=30, loss=0.05)
+
+
+def _lagging_follower(plan: Plan, script: _Script, *, feature: str) -> Plan:
+    """Two nodes cannot reach each other, so one lags in the shards that the other leads, while a feature workload uses
+    both.
+    """
+    node, to = script.draw.sample([1, 2, 3], 2)
+    script.faults.append(Fault(1_200, "cut", node, to, for_ms=plan.safety_ms))
+    settings = replace(plan.settings, push_commits=False)
+    return replace(plan, settings=settings, features=(feature,), shards=2, clients=0)
+
+
+def _resumed_backups(plan: Plan, script: _Script) -> Plan:
+    """Backups are interrupted, and resumed after a shard that they have saved was split."""
+    return replace(
+        plan, features=("backup",), interrupts_backups=True, split_every_ms=1_500, clients=0, safety_ms=3_500
+    )
+
+
+def _late_cancels(plan: Plan, script: _Script) -> Plan:
+    """Splits are cancelled just when their shards close."""
+    script.faults += [Fault(0, "cancel splits", step=script.draw.choice(["closing", "closed"])) for _ in range(3)]
+    return replace(plan, split_every_ms=300, safety_ms=2_500)
+
+
+def _repeated_imports(plan: Plan, script: _Script) -> Plan:
+    """Keys are overwritten while splits copy them slowly, and the children get the old values once more."""
+    settings = replace(plan.settings, split_batch_bytes=2 << 10)
+    plan = replace(plan, settings=settings, copy_bytes_per_second=10_000, value_bytes_max=2_000)
+    return replace(plan, repeats_imports=True, split_every_ms=1_000, safety_ms=2_500)
+
+
+def _deposed_leaseholders(plan: Plan, script: _Script, *, kind: str) -> Plan:
+    """Faults of this `kind` cut off leaders that serve reads under a lease, until others have been elected."""
+    for at_ms in (1_200, 3_200):
+        script.faults.append(Fault(at_ms, kind, for_ms=1_500, how="cut", number=script.draw.choice([1, 3])))
+    return replace(plan, read_leases=True, clients=4, client_timeout_ms=100, delay_ms_max=1, sync_ms_max=2)
+
+
+def _copied_directory(plan: Plan, script: _Script) -> Plan:
+    """A node's data directory is copied, the node restarts, and then a process starts on the copy in its place."""
+    node = script.draw.randint(1, 3)
+    script.faults += [
+        Fault(1_000, "copy", node),
+        Fault(1_300, "crash", node, for_ms=200, how=script.draw.choice(ENDS)),
+        Fault(3_000, "clone", node, for_ms=2_000),
+    ]
+    return replace(plan, clones=True)
+
+
+def _one_feature(plan: Plan, script: _Script, *, feature: str) -> Plan:
+    """One feature workload runs alone, while leaders crash and nodes are cut off."""
+    draw = script.draw
+    script.every(2_000, lambda t: Fault(t, "isolate", draw.randint(1, 3), for_ms=draw.choice([300, 1_200])))
+    script.every(1_500, lambda t: Fault(t, "crash leader", for_ms=200, how=draw.choice(ENDS), number=1))
+    return replace(plan, features=(feature,), shards=2, clients=0, delay_ms_max=draw.choice([10, 30]))
+
+
+TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
+    "stateless voter": _stateless_voter,
+    "log gaps": partial(_damaged_node, target="log", kinds=("lost write", "missing block")),
+    "flipped log bits": partial(_damaged_node, target="log", kinds=("flipped bit",)),
+    "misplaced segments": partial(_damaged_node, target="log", kinds=("doubled file", "swapped files")),
+    "lost log ends": partial(_damaged_node, target="log", kinds=("short file",)),
+    "damaged hard state": partial(_damaged_node, target="hard state", kinds=("flipped bit", "missing file")),
+    "gaps in all logs": _damaged_cluster,
+    "failovers": _failovers,
+    "truncated changes": partial(_membership_changes, kind="isolate on change"),
+    "learners": partial(_membership_changes, kind="alone with learner"),
+    "lagging candidate": _lagging_candidate,
+    "retried pipelines": _retried_pipelines,
+    "lagging watches": partial(_lagging_follower, feature="watch"),
+    "lagging backups": partial(_lagging_follower, feature="backup"),
+    "late cancels": _late_cancels,
+    "repeated imports": _repeated_imports,
+    "paused leaseholders": partial(_deposed_leaseholders, kind="pause leader"),
+    "isolated leaseholders": partial(_deposed_leaseholders, kind="isolate leader"),
+    "copied directory": _copied_directory,
+    "resumed backups": _resumed_backups,
+    **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
+}
+"""Short plans that each provoke one situation which independent random faults seldom produce. Each function adds its
+faults to the script, and returns the plan with the settings that they need.
+"""
 
 
 def _with_varied_states(plan: Plan) -> Plan:

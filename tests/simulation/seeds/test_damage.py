@@ -9,7 +9,7 @@ from tests.framework.fakes.disk import SimulatedDisk
 from tests.simulation.faults.damage import DAMAGE, DamageSite
 from tests.simulation.faults.plan import BUDGETS, Fault, draw_plan
 from tests.simulation.run import Verdict, run
-from tests.simulation.zoo import BUGS, broken
+from tests.simulation.zoo import broken
 
 
 def passed(budget: str, seeds: range) -> set[str]:
@@ -66,23 +66,23 @@ def test_damage_without_a_witness_is_not_survived() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
-    ("bug", "invariant", "first_seed"),
+    ("bug", "budget", "invariant", "first_seed"),
     [
-        ("damage_cut_silently", "forgotten", 27),
-        ("floor_not_persisted", "forgotten", 35),
-        ("gap_hides_nothing", "forgotten", 34),
-        ("one_hard_state_copy", "forgotten", 44),
-        ("checksum_without_segment", "forgotten", 72),
-        ("open_floor_stays", "convergence", 33),
-        ("segment_not_vacated", "convergence", 27),
-        ("no_log_refill", "liveness", 64),
-        ("remnants_dropped", "liveness", 64),
+        ("damage_cut_silently", "minority", "forgotten", 27),
+        ("floor_not_persisted", "minority", "forgotten", 35),
+        ("gap_hides_nothing", "minority", "forgotten", 34),
+        ("one_hard_state_copy", "minority", "forgotten", 44),
+        ("checksum_without_segment", "minority", "forgotten", 72),
+        ("open_floor_stays", "minority", "convergence", 33),
+        ("segment_not_vacated", "minority", "convergence", 27),
+        ("no_log_refill", "scattered", "liveness", 64),
+        ("remnants_dropped", "scattered", "liveness", 64),
     ],
 )
-def test_a_broken_repair_is_caught(bug: str, invariant: str, first_seed: int) -> None:
+def test_a_broken_repair_is_caught(bug: str, budget: str, invariant: str, first_seed: int) -> None:
     """Each deliberate bug in log repair violates the expected invariant."""
     with broken(bug):
-        assert violates(invariant, BUGS[bug].habitat, first_seed)
+        assert violates(invariant, budget, first_seed)
 
 
 def flips_after_kills(seed: int) -> Verdict:

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
-from tests.simulation.faults.plan import draw_plan, leased
+from tests.simulation.faults.plan import FIRST_TARGETED_SEED, SAFETY_MS, TARGETED_PLANS, draw_plan, leased, targeted
 from tests.simulation.run import run
 from tests.simulation.shrink import shrink
 from tests.simulation.world.timeline import Timeline
@@ -68,6 +68,22 @@ def test_one_seed_is_one_history_whatever_the_hash_seed() -> None:
         printed.add(completed.stdout)
     assert 1 == len(printed), printed
     assert "trace" in printed.pop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", TARGETED_PLANS)
+def test_a_targeted_plan_passes_without_a_bug(name: str) -> None:
+    """The unbroken build passes each targeted plan, so what the zoo catches there is the bug."""
+    assert [] == [(seed, str(each)) for seed in range(3) for each in run(seed, targeted(seed, name)).problems]
+
+
+def test_fresh_seeds_draw_targeted_plans_that_can_be_replayed() -> None:
+    """Ordinary seeds reach each targeted plan, and the options that a failure prints select the same plan again."""
+    plans = [draw_plan(seed) for seed in range(FIRST_TARGETED_SEED, FIRST_TARGETED_SEED + 500)]
+    short = [plan for plan in plans if plan.safety_ms < SAFETY_MS]
+    for name in TARGETED_PLANS:
+        plan = next(plan for plan in short if plan == targeted(plan.seed, name))
+        assert plan == draw_plan(plan.seed, budget=plan.budget or None, splits=bool(plan.split_every_ms))
 
 
 # --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: docs/proof/simulator.md ---------

@@ -14,8 +14,8 @@ from tests.simulation.zoo_run import SPECIAL_PLANS
 CAUGHT_BY = {
     "close_anywhere": (1, "split: copy differs"),
     "lost_change_not_compared": (0, "split: copy differs"),
-    "import_not_numbered": (8, "split: copy differs"),
-    "cancel_without_abort": (7, "split: shard dropped"),
+    "import_not_numbered": (0, "split: copy differs"),
+    "cancel_without_abort": (0, "split: shard dropped"),
     "split_recorded_early": (0, "split: early switch"),
     "child_time_by_wall_clock": (0, "expired early"),
     "import_keeps_revision": (0, "checkpoint"),
@@ -36,8 +36,8 @@ CAUGHT_BY = {
     "range_delete_skips_a_child": (2, "split: range delete"),
     "flush_skips_children": (0, "split: flush"),
     "split_shard_not_saved": (0, "split: backup slots"),
-    "children_saved_beside_parent": (16, "split: backup slots"),
-    "saved_without_read_barrier": (17, "split: backup keys"),
+    "children_saved_beside_parent": (0, "split: backup slots"),
+    "saved_without_read_barrier": (0, "split: backup keys"),
 }
 """For each broken split, the first seed that is known to catch it, and the invariant that it violates."""
 CAUGHT_IN_CI = ("lost_change_not_compared", "open_before_close", "session_write_routed_by_slot", "closed_shard_scanned")

@@ -50,6 +50,8 @@ class SplitWorkload(Feature):
         """The acknowledged keys that nobody deletes."""
         self._named: dict[ShardId, tuple[int, int]] = {}
         """The slots that each shard has had, or was to get, according to the cluster metadata."""
+        self._first_imports: dict[ShardId, Operation] = {}
+        """For each child, the first command that was seen on its way there, if the plan `repeats_imports`."""
         self._written = self._burst_left = 0
         self._burst_writers = self.random.choice([0, 2, 8])
         self.world.splits.on_step.append(self._on_step)
@@ -122,6 +124,10 @@ class SplitWorkload(Feature):
                     commands += open_commands(replica.machine, 0).items()
         for child, command in commands:
             self.later(self.random.choice([20, 200, 2_000]), partial(self._send, child, command, _ignore))
+        if self.world.plan.repeats_imports:
+            self._first_imports = dict(commands) | self._first_imports
+            for child, command in self._first_imports.items() if step == "comparing" else ():
+                self._send(child, command, _ignore)
 
     def _send(self, shard: ShardId, operation: Operation, done: Callable[[Outcome], None]) -> None:
         """Sends `operation` once to the named shard, through a random node if one runs."""

@@ -88,6 +88,9 @@ class SimulatedSave:
         return self.call_with_retries("GetCluster", None, admin_pb2.GetClusterResponse)
 
     def call_with_retries(self, name: str, request: Any, response: type) -> Any:
+        # A backup reads the users as its first and as its last step.
+        if name == "CopyAuthTable" and self._is_interrupted():
+            raise CliError("the backup is interrupted", code=ExitCode.UNAVAILABLE)
         for _ in range(ATTEMPTS_MAX):
             self._sleep(0.02)
             outcome = self._wait(partial(self._call, name, request))
@@ -96,6 +99,9 @@ class SimulatedSave:
             if outcome.definite and not outcome.retryable and not isinstance(outcome, DeadlineExpired):
                 raise outcome
         raise CliError("no node responds", code=ExitCode.UNAVAILABLE)
+
+    def _is_interrupted(self) -> bool:
+        return self._world.plan.interrupts_backups and not self._world.healed and self._workload.random.random() < 0.4
 
     def _sleep(self, seconds: float) -> None:
         self._wait(self._workload.pause(int(2_000 * seconds)))
