@@ -1020,7 +1020,7 @@ def checkpoint_of_a_mixture(patch: Patches) -> None:
     patch.set(Flusher, "flush", flush)
 
 
-@_bug("a snapshot leaves out the sessions", "pitfall 24")
+@_bug("a snapshot leaves out the sessions", "pitfall 24", "snapshots")
 def sessions_left_out(patch: Patches) -> None:
     original = SnapshotTransfers.install
 

@@ -780,6 +780,13 @@ def _retried_pipelines(plan: Plan, script: _Script) -> Plan:
     return replace(plan, clients=0, pipelines=1, pipeline_window=4, pause_ms_max=20, delay_ms_max=30, loss=0.05)
 
 
+def _snapshots(plan: Plan, script: _Script) -> Plan:
+    """One node keeps losing its state and gets snapshots, while clients write under sessions."""
+    node = script.draw.randint(1, 3)
+    script.faults += [Fault(at_ms, "refuse state", node, number=1) for at_ms in (2_000, 4_000)]
+    return replace(plan, settings=replace(plan.settings, log_bytes_per_checkpoint=2_000), flips_node=node, counters=1)
+
+
 def _lagging_follower(plan: Plan, script: _Script, *, feature: str) -> Plan:
     """Two nodes cannot reach each other, so one lags in the shards that the other leads, while a feature workload uses
     both.
@@ -849,6 +856,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "learners": partial(_membership_changes, kind="alone with learner"),
     "lagging candidate": _lagging_candidate,
     "retried pipelines": _retried_pipelines,
+    "snapshots": _snapshots,
     "lagging watches": partial(_lagging_follower, feature="watch"),
     "lagging backups": partial(_lagging_follower, feature="backup"),
     "late cancels": _late_cancels,
