@@ -40,7 +40,9 @@ def over_limits(engine: Engine) -> list[str]:
     hold("snapshots on their way out", transfers, settings.snapshots_out_max)
     for replica in engine.replicas.values():
         raft, name = replica.raft, f"replica {replica.replica_id}, "
-        hold(name + "uncommitted bytes", raft._uncommitted_bytes, settings.uncommitted_bytes_max + SLACK_BYTES)
+        # Raft takes one entry of any size while nothing else is uncommitted, or that entry could never be proposed.
+        if len(raft._uncommitted) > 1:
+            hold(name + "uncommitted bytes", raft._uncommitted_bytes, settings.uncommitted_bytes_max + SLACK_BYTES)
         hold(name + "recent entries", raft.log._recent_bytes, RECENT_BYTES_MAX + SLACK_BYTES)
         hold(name + "reads", len(raft._reads) + len(raft._forwarded), settings.reads_pending_max)
         for peer, progress in raft.progress.items():
