@@ -13,7 +13,7 @@ from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
-from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unauthenticated
+from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.ids import SHARDS_MAX
 
 if TYPE_CHECKING:
@@ -152,7 +152,8 @@ def _signs_in(target: Target) -> bool:
     from raftcache.admin.v1 import auth_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
 
-    with suppress(Unauthenticated), AdminClient(target) as admin:
+    # A node without a cluster cannot check a password, and reports that it is unavailable.
+    with suppress(Unauthenticated, Unavailable, CliError), AdminClient(target) as admin:
         admin.read("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
         return True
     return False
