@@ -12,6 +12,7 @@ from raftcache.gateway.redis.execution.leader_call import TOPIC, LeaderCall
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import Slot
+from raftcache.node.leader_reader import LeaderReader
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import KvLimits
@@ -56,13 +57,16 @@ def test_the_scripts_of_different_slots_share_a_log_entry_or_a_read_round(server
     assert (before + 1, rounds + 1) == (last_index(servers), len(servers.nodes.lead().observer.confirmed_ns))
 
 
-def test_a_script_runs_once_however_many_keys_it_has_not_declared(servers: RedisServers) -> None:
-    """The namespace counts one read for each key."""
+@pytest.mark.interpreted
+def test_a_script_runs_once_however_many_keys_it_has_not_declared(
+    servers: RedisServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each absent key is read from the state once."""
     source = "local n = 0 for i = 1, 100 do n = n + redis.call('exists', KEYS[1] .. i) end return n"
-    wire, stats = servers.connect(), servers.nodes.lead().replica().machine.namespaces.stats[namespace_of(servers)]
+    wire, get, found = servers.connect(), LeaderReader.get, []
     wire.call("MSET {q} 1 {q}7 1 {q}99 1")
-    misses = stats.misses
-    assert (2, 98) == (wire.call(script(source, "{q}")), stats.misses - misses)
+    monkeypatch.setattr(LeaderReader, "get", lambda *arguments: found.append(get(*arguments)) or found[-1])
+    assert (2, 98) == (wire.call(script(source, "{q}")), found.count(None))
 
 
 @pytest.mark.parametrize(
