@@ -1,4 +1,4 @@
-"""How fast is a backup, and what does it do to clients? `python -m benchmarks.operations.backup --help`, some two minutes.
+"""How fast is a backup, and what does it do to clients? `python -m benchmarks.operations.backup --help`, some six minutes.
 
 Clients offer puts at a fixed rate to one node, in alternating samples without and with `raftcache backup save`. The speed counts
 keys and values, over the whole run of the command. Values are random hex digits, which compress to half.
@@ -27,7 +27,8 @@ from raftcache.v1 import kv_pb2
 
 SHARDS = 3
 PUTS_PER_BATCH = 200
-WINDOW_SECONDS, QUIET_WINDOWS, SETTLING_WINDOWS = 0.5, 8, 30
+WINDOW_SECONDS, QUIET_WINDOWS, SETTLING_WINDOWS = 0.5, 50, 30
+"""A sample without a backup lasts about as long as one with it, so that both meet checkpoints equally often."""
 
 
 def fill(system: Raftcache, keys: list[bytes], value_bytes: int) -> None:

@@ -2355,6 +2355,9 @@ class CopyShardRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OF_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    bytes_per_second: _builtins.int
+    """How fast the node copies. It keeps this between 16 and 128 MiB per second; 0 = the highest rate."""
     @_builtins.property
     def of(self) -> Global___CopyOf:
         """The copy to make."""
@@ -2363,10 +2366,11 @@ class CopyShardRequest(_message.Message):
         self,
         *,
         of: Global___CopyOf | None = ...,
+        bytes_per_second: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_second", b"bytes_per_second", "of", b"of"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

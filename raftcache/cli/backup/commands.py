@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from raftcache.storage.backup.archive import BackupArchive
     from raftcache.storage.backup.manifest import BackupManifest
 
-SAVE_RATE = "64MiB"
-"""The default rate limit of `backup save`, in bytes per second: half the rate at which a node copies a state."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
@@ -43,11 +41,11 @@ def _location_and_name_arguments(function: Decorated) -> Decorated:
     return click.argument("location")(click.argument("name", required=False)(function))
 
 
-def _rate_option(default: str) -> Callable[[Decorated], Decorated]:
+def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
     """Returns a decorator that adds `--rate` to a command: the limit of a backup or restore in uncompressed bytes per
-    second.
+    second. With None as the default, the limit follows the size of the cluster.
     """
-    about = "Uncompressed bytes per second; 0: no limit."
+    about = "Uncompressed bytes per second; 0: no limit." + ("" if default else "  [default: 6MiB for each node]")
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
 
 
@@ -71,11 +69,11 @@ def _interval_ms(text: str) -> int:
     help="Verify the backup, then keep only the newest N that were saved without a NAME.",
 )
 @click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
-@_rate_option(SAVE_RATE)
+@_rate_option(None)
 @target_options
 @output_option
 def save(
-    location: str, name: str | None, keep: int | None, resume: bool, rate: int, target: Target, output: str
+    location: str, name: str | None, keep: int | None, resume: bool, rate: int | None, target: Target, output: str
 ) -> None:
     """Save a running cluster.
 
@@ -142,10 +140,10 @@ def save(
 @click.option(
     "--keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True, help="Number of backups to keep."
 )
-@_rate_option(SAVE_RATE)
+@_rate_option(None)
 @target_options
 @output_option
-def schedule(location: str, every: int, at: datetime, keep: int, rate: int, target: Target, output: str) -> None:
+def schedule(location: str, every: int, at: datetime, keep: int, rate: int | None, target: Target, output: str) -> None:
     """Save regularly and delete old backups, until SIGTERM.
 
     Run it as a service, once for each cluster. It saves at once if the last due backup is missing, and retries after a

@@ -11,6 +11,7 @@ Rules of this file:
   the save is resumed much later.
 """
 
+import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -34,6 +35,10 @@ from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import BackupBlock, blocks_of
 
+NODE_BYTES_PER_SECOND = 6 << 20
+"""What each node adds to the default rate limit of a backup. At this rate the clients' p99 is a little less than twice its usual
+value on a host without a spare core (`benchmarks/operations/backup.py`).
+"""
 COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
 """The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
@@ -42,12 +47,18 @@ writes in this time.
 
 
 def save_backup(
-    archive: BackupArchive, target: Target, *, resume: bool = False, verify: bool = False, bytes_per_second: int = 0
+    archive: BackupArchive,
+    target: Target,
+    *,
+    resume: bool = False,
+    verify: bool = False,
+    bytes_per_second: int | None = 0,
 ) -> BackupManifest:
     """Copies the shards and the users of the cluster `target` into `archive`, and returns the completed manifest.
 
     `resume` continues an unfinished backup. With `verify`, the backup is read back before it is marked as complete, and
-    deleted if it is damaged. `bytes_per_second` limits the rate; 0 means no limit.
+    deleted if it is damaged. `bytes_per_second` limits the rate; 0 means no limit, and None the default for the
+    cluster's number of nodes.
 
     Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
@@ -57,6 +68,8 @@ def save_backup(
         _read_auth_table(admin)
     if any(finding.code == "restoring" for finding in cluster.findings):
         raise CliError("the cluster cannot be saved until its restore is complete", code=ExitCode.PRECONDITION)
+    if bytes_per_second is None:
+        bytes_per_second = NODE_BYTES_PER_SECOND * len(cluster.nodes)
     if resume:
         manifest = archive.manifest()
     else:
@@ -65,13 +78,19 @@ def save_backup(
     if manifest.cluster != cluster.cluster:
         message = f"{archive.url} is a backup of cluster {manifest.cluster}, and this is cluster {cluster.cluster}"
         raise CliError(message, code=ExitCode.PRECONDITION)
+    # A node copies at twice its share of the rate, to stay ahead of the reading.
+    copy_rate = 2 * math.ceil(bytes_per_second / len(cluster.nodes))
     failed: set[tuple[int, int]] = set()
     split: set[int] = set()
     while plan := _choose_sources(cluster, manifest, failed):
         records = sum(shard.keys for shards in plan.values() for shard in shards)
         progress = TransferProgress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
         saving = _SaveAttempt(archive, manifest, target, progress, failed, split)
-        tasks = [partial(saving.save_from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
+        tasks = [
+            partial(saving.save_from_node, node, plan[node.node], copy_rate)
+            for node in cluster.nodes
+            if node.node in plan
+        ]
         progress.run(tasks, threads=len(tasks))
         if failed or split:
             cluster = _cluster_after_splits(target, manifest.cluster, split)
@@ -193,9 +212,10 @@ class _SaveAttempt:
         self._failed = failed
         self._split = split
 
-    def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
+    def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard], copy_rate: int) -> None:
         """Saves `shards` from the replicas on `node`, and stops at the first that fails. If the node's address is
-        unreachable from here, or the credentials cannot be used there, another node relays the calls.
+        unreachable from here, or the credentials cannot be used there, another node relays the calls. The node
+        copies the shards at `copy_rate` bytes per second, or as fast as it may if that is 0.
         """
         endpoints = tuple(
             dict.fromkeys((*self._target.usable_addresses([node.client_address]), *self._target.endpoints))
@@ -205,10 +225,10 @@ class _SaveAttempt:
             try:
                 for of in wanted:
                     with self._skipping_split_shard(admin, of):
-                        _request_copy(admin, of)
+                        _request_copy(admin, of, copy_rate)
                 for of in wanted:
                     with self._skipping_split_shard(admin, of):
-                        self._save_shard(admin, of)
+                        self._save_shard(admin, of, copy_rate)
             except (CliError, RaftCacheError) as error:
                 note(f"shard {of.shard} from node {node.name}: {error.message}")
                 self._failed.add((of.shard, of.node))
@@ -229,11 +249,11 @@ class _SaveAttempt:
             self._split.add(of.shard)
             _release_copy(admin, of)
 
-    def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
+    def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf, copy_rate: int) -> None:
         """Backs up one shard: waits until the node has made a point-in-time copy of it, streams that into the archive,
         and lets the node delete it. It continues a partly saved shard if the copy is still the same.
         """
-        while not (made := _request_copy(admin, of)).copy:
+        while not (made := _request_copy(admin, of, copy_rate)).copy:
             self._progress.pause(COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
         begun = self._manifest.shards.get(of.shard)
@@ -269,11 +289,12 @@ class _SaveAttempt:
             yield data
 
 
-def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> admin_pb2.CopyShardResponse:
+def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf, bytes_per_second: int) -> admin_pb2.CopyShardResponse:
     """Asks a node to make a point-in-time copy of a shard for a backup. The call may be repeated; its response has the
     copy's id once the copy is ready.
     """
-    return admin.call_with_retries("CopyShard", admin_pb2.CopyShardRequest(of=of), admin_pb2.CopyShardResponse)
+    request = admin_pb2.CopyShardRequest(of=of, bytes_per_second=bytes_per_second)
+    return admin.call_with_retries("CopyShard", request, admin_pb2.CopyShardResponse)
 
 
 def _release_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:

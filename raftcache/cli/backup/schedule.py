@@ -40,7 +40,8 @@ class BackupSchedule:
     offset_ms: int
     """One of the times at which a backup is due, in milliseconds since 1970. The others are whole intervals away."""
     keep: int
-    bytes_per_second: int
+    bytes_per_second: int | None
+    """The rate limit of a backup: 0 for no limit, or None for the default, which follows the number of nodes."""
 
     def period_of(self, time_ms: int) -> range:
         """Returns the milliseconds since 1970 from the last time at which a backup was due, at or before `time_ms`, to

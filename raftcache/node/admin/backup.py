@@ -88,9 +88,9 @@ class BackupAdmin:
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
-    async def copy(self, backup: int, shard: ShardId, node: NodeId) -> tuple[int, int]:
+    async def copy(self, backup: int, shard: ShardId, node: NodeId, *, bytes_per_second: int = 0) -> tuple[int, int]:
         """Asks `node` to copy its replica of the shard for a backup, with all writes that were acknowledged before the
-        first such call.
+        first such call. `bytes_per_second` slows the copying down; 0 means as fast as for a snapshot.
 
         Returns the copy's id and its age in milliseconds. The id is 0 until the copy is ready, and the caller asks
         again.
@@ -109,7 +109,9 @@ class BackupAdmin:
         except WrongShard as error:
             message = f"shard {shard} was split, and its keys are in the two new shards"
             raise PreconditionFailed(message, metadata={"split_shard": str(shard)}) from error
-        status = await self._peers.call(node, MAKE_BACKUP_COPY, MakeCopyRequest(backup, shard, index_min))
+        status = await self._peers.call(
+            node, MAKE_BACKUP_COPY, MakeCopyRequest(backup, shard, index_min, bytes_per_second)
+        )
         return status.copy, status.age_ms
 
     async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> bytes:

@@ -384,6 +384,8 @@ class MakeCopyRequest(Struct):
     backup: int
     shard: ShardId
     index_min: int
+    bytes_per_second: int = 0
+    """How fast the backup wants the state to be copied; 0 means as fast as for a snapshot."""
 
 
 class CopyStatus(Struct):

@@ -3,7 +3,7 @@
     requested ──the replica has applied `index_min`──► flushed ──► copied ──► read ──► released, or expired
 
 Rules of this file:
-- one state is copied at a time, as fast as for a snapshot, because a copy pins old pages of the live state while it is
+- one state is copied at a time, because a copy pins old pages of the live state while it is
   made. It is made at once, however slowly it is read, so the shards of a backup are close in time;
 - the cluster comes first: when the disk gets full, all copies are dropped;
 - nothing is durable. After a restart, the backup command requests a new copy.
@@ -36,7 +36,7 @@ another replica.
 COPY_NS: Final = 60_000 * MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 COPY_NS_PER_BYTE: Final = 1_000
-"""The time that each byte of state adds to the timeout for a copy: a second per megabyte, a hundredth of the usual
+"""The time that each byte of state adds to the timeout for a copy: a second per megabyte, a sixteenth of the usual
 rate.
 """
 
@@ -49,6 +49,8 @@ class HeldCopy:
     index_min: int
     """The lowest log index that the copy must include."""
     requested_ns: int
+    bytes_per_second: int = 0
+    """How fast the backup wants the state to be copied; 0 means as fast as for a snapshot."""
     taken_ns: int = 0
     """The time at which the copied state was fixed. It also serves as the copy's id."""
     outcome: BackupCopy | RaftCacheError | None = None
@@ -114,7 +116,7 @@ class BackupCopies:
             replica = self._registry.local(shard)
             if replica is None:
                 raise PreconditionFailed(f"shard {shard} has no replica on this node")
-            held = self._held[backup, shard] = HeldCopy(replica, request.index_min, now_ns)
+            held = self._held[backup, shard] = HeldCopy(replica, request.index_min, now_ns, request.bytes_per_second)
         self._last_request_ns[backup] = now_ns
         if len(self._last_request_ns) > BACKUPS_MAX:
             self._release(min(self._last_request_ns, key=lambda each: self._last_request_ns[each]))
@@ -192,7 +194,7 @@ class BackupCopies:
             self._copying = None
             return
         held.taken_ns = self._clock.monotonic_ns()
-        held.replica.state.begin_backup_copy(partial(self._on_copied, held, flushed.index))
+        held.replica.state.begin_backup_copy(partial(self._on_copied, held, flushed.index), held.bytes_per_second)
 
     def _on_copied(self, held: HeldCopy, index: int, outcome: BackupCopy | str) -> None:
         """Handles the end of copying a shard's state, as of the log index `index`, for a backup. `outcome` is the copy,

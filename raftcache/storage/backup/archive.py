@@ -42,6 +42,8 @@ PART_BYTES = 16 << 20
 
 Object stores reach full speed at about this size. A save buffers one part per shard, and loses it if interrupted.
 """
+SYNC_BYTES = 512 << 10
+"""The bytes of a local file that are synced at once. A node on the same disk waits for each such sync with its log."""
 
 
 class ArchiveError(OSError):
@@ -291,9 +293,10 @@ def _write_durably(path: Path, data: bytes) -> None:
     draft = path.with_name(f"{path.name}.draft")
     draft.touch(mode=0o600)
     with draft.open("wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
+        for offset in range(0, len(data), SYNC_BYTES):
+            file.write(data[offset : offset + SYNC_BYTES])
+            file.flush()
+            os.fsync(file.fileno())
     draft.rename(path)
     for new in (path, *created):
         OsDisk().fsync_directory(os.fspath(new.parent))

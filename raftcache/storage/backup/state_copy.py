@@ -12,11 +12,11 @@ import os
 import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 
 from raftcache.errors import Corruption, Unavailable
+from raftcache.storage.fs.background import BackgroundTask, Continuation, ThreadRunner, do_nothing
 
 READ_BYTES = 256 << 10
 """The most bytes that one `BackupCopy.read` returns.
@@ -25,6 +25,13 @@ Sending them takes the event loop a few tenths of a millisecond.
 """
 PIPE_BYTES = 1 << 20
 """The pipe's capacity, which is how far the child process works ahead. It is the most that Linux allows by default."""
+COPY_BYTES_PER_SECOND_MIN = 16 << 20
+"""The lowest rate limit of copying a state for a backup. Clients hardly notice this rate, and a slower copy would only
+keep old pages of the state from being reused for longer.
+"""
+FREE_BYTES = 4 << 20
+FREE_PAUSE_SECONDS = 0.02
+"""The pause after each `FREE_BYTES` of a copy are freed. A disk that is filling up still gets 200 MiB/s back."""
 NICE = 10
 """The nice value of the child process. Clients come first, but a busy host still finishes its backup."""
 
@@ -50,6 +57,8 @@ class BackupCopy:
         """Appends the next bytes of the LMDB file to the copy. Raises: `OSError`."""
         self._file.write(block)
         self._file.flush()
+        # The copy need not be durable. But the kernel would write it in one burst, and the log's syncs would wait for that.
+        os.fdatasync(self._file.fileno())
 
     def read(self, offset: int) -> bytes:
         """Returns the next bytes of the backup stream at `offset` without blocking, or no bytes if they are not ready
@@ -77,7 +86,16 @@ class BackupCopy:
     def close(self) -> None:
         """Kills the child process and deletes the temporary file, without blocking."""
         self._end_child()
-        _free_in_thread(self._file.close)
+        _free_in_thread(self._shrink_and_close)
+
+    def _shrink_and_close(self, task: BackgroundTask) -> None:
+        """Frees the temporary file in small steps, because freeing a large file at once stalls the disk. It blocks."""
+        with self._file:
+            descriptor = self._file.fileno()
+            for size in reversed(range(0, os.fstat(descriptor).st_size, FREE_BYTES)):
+                os.ftruncate(descriptor, size)
+                os.fdatasync(descriptor)
+                task.pause(FREE_PAUSE_SECONDS if size else 0)
 
     def _start_child(self, offset: int) -> "subprocess.Popen[bytes]":
         """Starts and returns the low-priority child process that compresses the copied database, and writes the backup
@@ -103,14 +121,15 @@ class BackupCopy:
         child, self._child = self._child, None
         if child is not None:
             child.kill()
-            _free_in_thread(child.communicate)
+            _free_in_thread(lambda _: child.communicate())
 
 
-def _free_in_thread(free: Callable[[], object]) -> None:
-    """Calls `free` in a new thread, because releasing a file or a process takes 0.2 ms per MiB."""
+def _free_in_thread(free: Callable[[BackgroundTask], object]) -> None:
+    """Calls `free` in a background task that nobody waits for, because releasing a file or a process takes 0.2 ms per MiB."""
 
-    def run() -> None:
+    def run(task: BackgroundTask) -> Continuation:
         with suppress(OSError):
-            free()
+            free(task)
+        return do_nothing
 
-    threading.Thread(target=run, name="end of a backup copy", daemon=True).start()
+    ThreadRunner(post=lambda deliver: deliver()).start("end of a backup copy", run)

@@ -36,7 +36,7 @@ from typing import TypeVar
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.backup.state_copy import BackupCopy
+from raftcache.storage.backup.state_copy import COPY_BYTES_PER_SECOND_MIN, BackupCopy
 from raftcache.storage.fs.background import (
     BackgroundRunner,
     BackgroundTask,
@@ -616,10 +616,11 @@ class StateStore:
 
         self._start_reader("snapshot", pin, copy, copied)
 
-    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
+    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None], bytes_per_second: int = 0) -> None:
         """Copies the replica's database to a temporary file for a backup, in the background.
 
         The state machine must have been flushed just now. `on_done` receives the copy, or an error message.
+        Unless it is 0, `bytes_per_second` lowers the rate from that of a snapshot, to `COPY_BYTES_PER_SECOND_MIN` at least.
         """
         try:
             self._live.flush()
@@ -639,16 +640,27 @@ class StateStore:
                 target.close()
             on_done(target if error is None else error.message)
 
-        copy = partial(self._stream, pin, target.append, self._config.free_bytes_min)
+        rate_max = max(bytes_per_second, COPY_BYTES_PER_SECOND_MIN) if bytes_per_second else 0
+        copy = partial(self._stream, pin, target.append, self._config.free_bytes_min, rate_max=rate_max)
         self._start_reader("backup copy", pin, copy, copied)
 
-    def _stream(self, pin: PinnedCommit, write: Callable[[bytes], None], reserve: int, task: BackgroundTask) -> None:
-        """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task.
+    def _stream(
+        self,
+        pin: PinnedCommit,
+        write: Callable[[bytes], None],
+        reserve: int,
+        task: BackgroundTask,
+        *,
+        rate_max: int = 0,
+    ) -> None:
+        """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task. Unless it is 0,
+        `rate_max` lowers that rate to so many bytes per second.
 
         Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of
         `PinnedCommit.stream_to`.
         """
         rate = self._config.copy_bytes_per_second
+        rate = min(rate, rate_max or rate)
 
         def paced(block: bytes) -> None:
             self._require_space(len(block) + reserve)

@@ -312,7 +312,7 @@ def test_revisions_pass_those_of_an_earlier_restore() -> None:
 
 BROKEN = {
     "raftcache.shard.state.backups.HeldCopy": (
-        lambda replica, _, now_ns, held=backups.HeldCopy: held(replica, 0, now_ns),
+        lambda replica, _, now_ns, _rate, held=backups.HeldCopy: held(replica, 0, now_ns),
         test_a_follower_catches_up_before_it_is_copied,
     ),
     "raftcache.shard.routing.router._serves_restore": (

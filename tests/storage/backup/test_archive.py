@@ -1,5 +1,6 @@
 """Backup archives: saved records are read back unchanged, and all damage is detected."""
 
+import os
 import random
 import time
 from collections.abc import Callable
@@ -17,10 +18,11 @@ from raftcache.statemachine.operations import Put
 from raftcache.statemachine.tables.meta import SlotOwnership
 from raftcache.storage.backup import archive as backup_archive
 from raftcache.storage.backup import manifest as backup_manifest
-from raftcache.storage.backup import stream
+from raftcache.storage.backup import state_copy, stream
 from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.state_copy import BackupCopy
+from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import Shard
 
@@ -205,3 +207,14 @@ def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) 
         while True:
             offset += len(copy.read(offset))
             time.sleep(0.01)
+
+
+def test_a_copy_reaches_the_disk_and_leaves_it_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A burst of writing or freeing would make the log's syncs, and so the clients, wait for the disk."""
+    synced_mib: list[int] = []
+    monkeypatch.setattr(os, "fdatasync", lambda file: synced_mib.append(os.fstat(file).st_size >> 20))
+    monkeypatch.setattr(state_copy, "_free_in_thread", lambda free: free(BackgroundTask()))
+    with closing(BackupCopy(str(tmp_path))) as copy:
+        for _ in range(3):
+            copy.append(bytes(3 << 20))
+    assert [3, 6, 9, 8, 4, 0] == synced_mib

@@ -13,6 +13,7 @@ import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.storage.backup.state_copy import BackupCopy
+from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
@@ -274,6 +275,18 @@ def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> No
 
     assert [Corruption, Corruption] == [type(home.loop.result_of(check)) for check in checks]
     assert replica.get(b"key0") is not None
+
+
+@pytest.mark.parametrize(("asked_mib", "expected_mib"), [(0, 128), (1, 16), (40, 40), (999, 128)])
+def test_a_backup_chooses_the_rate_of_its_copy_within_bounds(
+    home: Home, monkeypatch: pytest.MonkeyPatch, asked_mib: int, expected_mib: int
+) -> None:
+    """No backup can pin the state's pages for ever, or copy faster than a snapshot."""
+    store, pauses = Replica(home).bootstrap().store, []
+    store._config = replace(store._config, copy_bytes_per_second=128 << 20)
+    monkeypatch.setattr(BackgroundTask, "pause", lambda _, seconds: pauses.append(seconds))
+    with closing(home.loop.result_of(lambda done: store.begin_backup_copy(done, asked_mib << 20))) as copy:
+        assert pytest.approx(expected_mib << 20) == copy._file.tell() / sum(pauses)
 
 
 def test_backup_that_is_read_slowly_pins_nothing(home: Home) -> None:

@@ -29,7 +29,9 @@ class BackupService:
         or 0 if the copy is not ready and the caller must repeat the call.
         """
         of = request.of
-        copy, age_ms = await self._admin.backups.copy(of.backup, ShardId(of.shard), NodeId(of.node))
+        copy, age_ms = await self._admin.backups.copy(
+            of.backup, ShardId(of.shard), NodeId(of.node), bytes_per_second=request.bytes_per_second
+        )
         return admin_pb2.CopyShardResponse(copy=copy, age_ms=age_ms)
 
     async def read_copy(self, request: admin_pb2.ReadCopyRequest) -> admin_pb2.ReadCopyResponse:
