@@ -29,6 +29,11 @@ def test_the_deadline_counts_from_the_start_of_the_newest_backup() -> None:
     assert status == status.with_success(age_ms=5 * HOUR, now_ms=NOW + 4 * HOUR)
 
 
+def test_a_frequent_backup_gets_ten_minutes_to_finish() -> None:
+    """Half of a short interval would raise the alert during every rolling restart."""
+    assert NOW + 600_000 == BackupStatus().with_interval(60_000, now_ms=NOW).deadline_ms
+
+
 def test_a_clock_that_was_ahead_does_not_silence_the_alert() -> None:
     """The next good backup replaces times that lie in the future."""
     ahead = BackupStatus(9 * NOW, 24 * HOUR, 9 * NOW)

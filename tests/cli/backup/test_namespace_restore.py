@@ -18,7 +18,7 @@ from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
-from raftcache.errors import Corruption, OutcomeUnknown
+from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.processes.cluster import Cluster, running
 
@@ -99,8 +99,11 @@ def changed_backup(cluster: Cluster, location: Path, field: str, difference: int
     return location
 
 
-def test_values_come_back_with_their_ttls_and_limits(cluster: Cluster, tmp_path: Path) -> None:
+def test_values_come_back_with_their_ttls_and_limits(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The backup is made to look 10,000 s old. The expired and the leased key are left out, and the original stays."""
+    monkeypatch.setattr(namespace_restore, "put", put := Mock(wraps=ops.put))
     said = restore(cluster, "hot", "new", location=changed_backup(cluster, tmp_path / "b", "day_offset_ms", -(10**7)))
     assert "702 keys" in said
     assert "1 had expired" in said
@@ -110,6 +113,7 @@ def test_values_come_back_with_their_ttls_and_limits(cluster: Cluster, tmp_path:
     assert [(each.encode(), math.inf) for each in MANY] == [(entry.value, entry.ttl) for entry in members]
     assert 38_000 < fixed.ttl <= 40_001
     assert (b"sliding", True) == (sliding.key, sliding.ttl > 88_000)
+    assert [b"sliding"] == [call.args[0] for call in put.call_args_list if call.kwargs["sliding"]]
     assert "later" == command(cluster, "get", MANY[0], "--namespace", "hot").stdout.strip()
 
 
@@ -131,6 +135,14 @@ def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: 
     damaged = changed_backup(cluster, tmp_path / "b", "state_hash", 1)
     assert "damaged" in restore(cluster, "hot", "x" * 64, ExitCode.FAILURE, damaged)
     command(cluster, "backup", "restore", damaged, "--into", "other", code=ExitCode.USAGE)
+    assert before == namespaces(cluster)
+
+
+def test_a_refused_value_fails_the_restore(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch returns its errors instead of raising them, and a namespace that lacks keys must not appear."""
+    before = namespaces(cluster)
+    monkeypatch.setattr(Client, "batch", lambda _, puts: [InvalidRequest("too large")] * len(puts))
+    assert "was refused: too large" in restore(cluster, "hot", "partial", ExitCode.USAGE)
     assert before == namespaces(cluster)
 
 

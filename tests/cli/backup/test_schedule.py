@@ -15,7 +15,7 @@ from raftcache.cli.backup import schedule
 from raftcache.cli.backup.retention import BackupSeries
 from raftcache.cli.backup.save import finish_verified
 from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.target import Target
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.operations import Put
@@ -149,7 +149,7 @@ def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
     nightly.run(2)
     (nightly.location / "scheduled-24h-19700101T120000Z" / "manifest.json").write_text("damaged")
     nightly.cluster = 2
-    nightly.save(BackupArchive(str(nightly.location), "scheduled-by-hand"))
+    nightly.save(BackupArchive(str(nightly.location), "scheduled-24h-19700102T030000Z-by-hand"))
     nightly.save(BackupSeries(str(nightly.location)).archive_at(nightly.now_ms))
     hourly = BackupSchedule(interval_ms=HOUR, offset_ms=0, keep=1, bytes_per_second=0)
     nightly.sleep(1)
@@ -157,6 +157,27 @@ def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
     others = nightly.stored()
     nightly.run(4)
     assert sorted([*others, "04T030000Z", "05T030000Z"]) == nightly.stored()
+
+
+def test_an_unfinished_backup_does_not_count_as_kept(nightly: ScheduledCluster) -> None:
+    """What an interrupted `save --keep` has left is deleted, and the good backup before it stays."""
+    series = BackupSeries(str(nightly.location))
+    old, unfinished, new = (series.archive_at(hours * HOUR) for hours in (12, 13, 14))
+    nightly.save(old)
+    unfinished.begin(cluster=nightly.cluster, settings={}, now_ms=13 * HOUR)
+    nightly.sleep(7200)
+    nightly.save(new)
+    assert series.delete_old(new.manifest(), keep=2)
+    assert [old.name, new.name] == nightly.stored()
+
+
+def test_another_clusters_backup_is_not_reported_as_its_own(nightly: ScheduledCluster) -> None:
+    """Two clusters with the same location and schedule choose the same name."""
+    nightly.scheduler.back_up()
+    nightly.cluster = 2
+    with pytest.raises(CliError, match="another cluster"):
+        nightly.scheduler.back_up()
+    assert [12] == nightly.reported_hours
 
 
 def test_a_backup_from_the_future_stops_none(nightly: ScheduledCluster) -> None:
