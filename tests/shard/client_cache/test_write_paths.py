@@ -165,7 +165,7 @@ def test_eviction_stalls_no_write_for_the_copies_of_a_stopped_client(node: InPro
     nodes.until(lambda: node.replica().machine.keys_in(namespace) == 2100, "the namespace to fit")
 
 
-def test_renaming_a_namespace_ends_its_copies_and_creating_one_ends_none(node: InProcessNode) -> None:
+def test_replacing_a_namespace_ends_its_copies_and_creating_one_ends_none(node: InProcessNode) -> None:
     """The copy is void before any node lets writers reach the replacement."""
     create(node, "ours")
     client = SteppedCachingClient(node, "ours").hold(b"k")
@@ -184,6 +184,22 @@ def test_renaming_a_namespace_ends_its_copies_and_creating_one_ends_none(node: I
     assert MISS == administer(node.nodes, read_when_the_name_changes())
     client.live(11)
     assert b"new" == client.hold(b"k").read(b"k")
+
+
+def test_renaming_a_namespace_ends_its_copies(node: InProcessNode) -> None:
+    """The copy is void before the name is free for another namespace."""
+    create(node, "ours")
+    client = SteppedCachingClient(node, "ours").hold(b"k")
+
+    async def read_when_the_name_is_free() -> object:
+        task = asyncio.ensure_future(node.administration.namespaces.rename("ours", new_name="old"))
+        while "ours" in node.engine.metadata.namespaces.by_name:  # noqa: ASYNC110 - the time is virtual
+            await asyncio.sleep(0.01)
+        found = client.read(b"k")
+        await task
+        return found
+
+    assert MISS == administer(node.nodes, read_when_the_name_is_free())
 
 
 def test_a_split_waits_for_a_stopped_client_without_pausing_writes() -> None:
