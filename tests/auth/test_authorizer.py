@@ -10,10 +10,11 @@ import pytest
 from argon2.low_level import lib
 
 from raftcache.auth.authorizer import TableState
-from raftcache.auth.hashing import matching_hash, new_token, token_digest
+from raftcache.auth.hashing import NODE_TOKEN_ID, matching_hash, new_token, token_digest
 from raftcache.auth.login import Login, login_from_header
 from raftcache.auth.roles import Access, Privilege
-from raftcache.errors import PermissionDenied, RaftCacheError, Unavailable
+from raftcache.auth.table import AuthTable
+from raftcache.errors import NODE_LOCAL, PermissionDenied, RaftCacheError, Unavailable
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from tests.framework.auth import ADDRESS, AuthBench, cheap_hash, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock
@@ -216,6 +217,22 @@ def test_doubtful_table_admits_only_the_node_secret_and_a_look_at_the_status(ben
         authorizer.require_privilege(root, "status", Privilege.MONITOR)
     authorizer.set_node_secrets([])
     assert "UNAVAILABLE" == outcome(bench, local)
+
+
+def test_a_node_without_a_cluster_judges_only_its_own_tokens(bench: AuthBench) -> None:
+    """A user with a password, an API token or a certificate is told to try another node."""
+    own, other = new_token(NODE_TOKEN_ID), new_token(NODE_TOKEN_ID)
+    bench.authorizer.set_node_secrets([token_digest(own)])
+    bench.authorizer.set_table(AuthTable(enabled=True), TableState.NO_CLUSTER)
+    assert ["(node admin)", "UNAUTHENTICATED"] == [outcome(bench, Login(ADDRESS, secret=each)) for each in (own, other)]
+    for login in (
+        Login(ADDRESS, user="ada", secret=password_of("ada")),
+        Login(ADDRESS, secret=bench.tokens["ada"]),
+        Login(ADDRESS, certificate_names=("ada",)),
+    ):
+        with pytest.raises(Unavailable, match="no cluster") as raised:
+            bench.authorizer.permissions(login, "test")
+        assert NODE_LOCAL == raised.value.metadata
 
 
 def test_sign_ins_and_refusals_are_audited_once_and_without_secrets(bench: AuthBench) -> None:

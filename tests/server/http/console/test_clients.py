@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from raftcache.auth.authorizer import TableState
 from raftcache.config.settings import Config, ConsoleSection
 from raftcache.server.http.console import clients
 from raftcache.v1 import kv_pb2
@@ -47,3 +48,6 @@ def test_only_its_user_and_administrators_see_the_key_of_a_slow_request(monkeypa
 
     assert [["a:key", "a:name", "b:key"], ["a:key", "a:name"], ["b:key"]] == asyncio.run(seen("auto"))
     assert [[], [], []] == asyncio.run(seen("never"))
+    # A node that may have missed a revocation still serves the document, but shows nobody's keys.
+    auth.authorizer.set_table(auth.authorizer.table, TableState.EXPIRED)
+    assert [[], [], []] == asyncio.run(seen("auto"))

@@ -81,6 +81,16 @@ def test_rights_that_are_lost_during_a_read_hide_its_result() -> None:
             read(b"k")
 
 
+def test_rights_that_shrink_during_a_search_hide_its_result() -> None:
+    """The user may still read some keys with the prefix, but not those that were found."""
+    bench, role = Browsing(shards=1), prefix_role(b"other")
+    bench.nodes.make_leader(bench.nodes[2])
+    bench.wire.call("SET k v")
+    bench.nodes.hold_calls = lambda call: bool(call.kind == CONSOLE_KEYS.number and bench.auth.set_roles("ada", role))
+    with pytest.raises(Unavailable, match="rights have just changed"):
+        bench.names()
+
+
 def test_every_type_is_shown_in_parts() -> None:
     """The parts of a collection with many pages add up to all its elements."""
     bench, items = Browsing("pinned"), [b"%03d" % at + b"." * 100 for at in range(120)]
