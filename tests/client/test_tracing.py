@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from raftcache import ops
 from raftcache.client import AsyncClient, Client, ConditionFailed
-from raftcache.client.flows.tracing import ClientTracer
+from raftcache.client.flows.tracing import ClientTracer, current_traceparent
 from raftcache.client.model.options import Transport
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
@@ -110,13 +110,19 @@ async def test_an_error_is_recorded_by_its_reason_alone(
 
 
 async def test_a_cancelled_call_ends_its_span(exporter: InMemorySpanExporter, options: dict[str, Any]) -> None:
-    """The span does not stay the current one of its task."""
+    """The span is no error, and does not stay the current one of its task."""
     async with AsyncClient(**options) as rc:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
                 await rc.get("a")
-    assert ["Get default"] == [span.name for span in exporter.get_finished_spans()]
+    assert [("Get default", True)] == [(span.name, span.status.is_ok) for span in exporter.get_finished_spans()]
     assert trace.INVALID_SPAN is trace.get_current_span()
+
+
+def test_an_unsampled_trace_stays_unsampled() -> None:
+    """The flags of the context tell the node that the application does not record this trace."""
+    with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False))):
+        assert f"00-{1:032}-{2:016}-00" == current_traceparent()
 
 
 def test_spans_begin_when_a_provider_is_set(monkeypatch: pytest.MonkeyPatch) -> None:

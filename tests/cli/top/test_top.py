@@ -10,7 +10,9 @@ import click
 import pytest
 
 from raftcache import Client
+from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.top.view import FRAME_LINES, top_document, top_text
 from raftcache.errors import PermissionDenied, Unavailable
 from tests.framework.cli.fake_admin import A, FakeAdmin, troubled_cluster
 from tests.framework.cli.shell import Run
@@ -49,6 +51,15 @@ def test_a_pipe_gets_plain_tables_with_the_busiest_first(run: Run, busy: str) ->
     assert shards[0].startswith("SHARD (10 of 200)")
     assert shards[1].startswith("150 300 75.0%")
     assert max(map(len, text.splitlines())) <= 100
+
+
+def test_a_short_screen_keeps_the_nodes_that_are_down_or_busy() -> None:
+    """The screen has room for two of three nodes, and for one shard."""
+    cluster, load = troubled_cluster("n{}", 1), admin_pb2.GetLoadResponse()
+    load.nodes.add(node=cluster.nodes[1].node, cpu_cores=0.5)
+    text = click.unstyle(top_text(cluster, top_document(cluster, load, 0), FRAME_LINES + 3))
+    rows = text.split("\n\n")[1].splitlines()[1:]
+    assert [["n2", "DOWN"], ["n1", "up"]] == [row.split()[:2] for row in rows]
 
 
 def test_it_outlasts_an_outage_but_not_a_refusal(run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:

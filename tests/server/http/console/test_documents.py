@@ -19,6 +19,7 @@ from raftcache.server.http.console import cluster
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
 from raftcache.server.http.console.load import (
     LoadRecorder,
+    WindowedCounts,
     fetch_cluster_load,
     percentile_ms,
     with_key_names,
@@ -226,3 +227,11 @@ def test_percentiles_lie_within_their_buckets() -> None:
 def test_a_key_cannot_disguise_itself() -> None:
     """A displayed key can neither reverse the text direction nor imitate an escape sequence."""
     assert r"é\xe2\x80\xae\x0a\x5cxff\xff" == printable("é\u202e\n\\xff".encode() + b"\xff")
+
+
+def test_rates_cover_the_latest_window_or_all_that_are_kept() -> None:
+    """`raftcache top` shows the former, and the console the latter."""
+    counts = WindowedCounts[str](2)
+    for total, seconds in ((1000, 5), (1010, 5), (1090, 10)):
+        counts.end_window({"hits": total}, seconds)
+    assert ({"hits": 8}, {"hits": 6}) == (counts.latest_rates(), counts.rates())
