@@ -26,7 +26,7 @@ highlight_language = "none"
 myst_enable_checkboxes = True
 html_theme = "furo"
 html_title = f"{project} {release}"
-html_logo = html_favicon = str(_PACKAGE / "server/http/icon.svg")
+html_logo = html_favicon = str(_PACKAGE / "server/http/console/static/icon.svg")
 html_static_path = ["static"]
 html_css_files = ["site.css"]
 html_search_scorer = str(Path(__file__).with_name("search_ranking.js"))
