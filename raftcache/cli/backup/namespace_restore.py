@@ -31,6 +31,7 @@ from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
 from raftcache.cli.transfer.importer import BATCH_BYTES, BATCH_LINES, ClusterClock
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.model.ops import Operation, put
 from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
@@ -42,6 +43,8 @@ from raftcache.storage.backup.archive import BackupArchive
 TEMPORARY_MARK = ".restoring-"
 ATTEMPTS_MAX = 3
 """How often the restore of a namespace starts before it gives up on failing nodes. Each attempt may write all keys."""
+OUTAGE_ERRORS = (AmbiguousResult, DeadlineExceeded, OutcomeUnknown, Unavailable)
+"""The errors of a write that say nothing against its key, so that the restore of a namespace starts again."""
 
 
 def restore_namespace(
@@ -79,7 +82,7 @@ def restore_namespace(
             cleanup.callback(_drop_temporary_namespace, admin, temporary)
             try:
                 counts = write_keys(admin, temporary)
-            except (OutcomeUnknown, Unavailable) as error:
+            except OUTAGE_ERRORS as error:
                 note(f"attempt {attempt} of {ATTEMPTS_MAX} has failed: {error.message}")
                 continue
             change_namespace(admin, temporary, saved_limits(saved))
@@ -156,9 +159,13 @@ class _KeyWriter:
         self._put_bytes += size
 
     def _send_puts(self) -> None:
-        """Sends the batch of plain values. Raises: `CliError` for the first key that the cluster refuses."""
+        """Sends the batch of plain values. Raises: `CliError` for the first key that the cluster refuses; one of
+        `OUTAGE_ERRORS`.
+        """
         puts, self._puts, self._put_bytes = self._puts, {}, 0
         for key, outcome in zip(puts, self._client.batch(list(puts.values())), strict=True):
+            if isinstance(outcome, OUTAGE_ERRORS):
+                raise outcome
             if isinstance(outcome, RaftCacheError):
                 _raise_refusal(key, outcome)
 

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcache import Client, ops
+from raftcache import Client, DeadlineExceeded, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
@@ -161,6 +161,14 @@ def test_a_lost_response_doubles_no_element(cluster: Cluster, monkeypatch: pytes
     assert "attempt 1 of 3 has failed" in restore(cluster, "queue", "again")
     assert exported(cluster, "queue") == exported(cluster, "again")
     assert {*before, "again"} == set(namespaces(cluster))
+
+
+def test_an_outage_during_plain_values_is_retried(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch returns its errors, which must not count as the refusal of a key."""
+    before = namespaces(cluster)
+    monkeypatch.setattr(Client, "batch", lambda _, operations: [DeadlineExceeded("no leader")] * len(operations))
+    assert "attempt 3 of 3 has failed" in restore(cluster, "hot", "down", ExitCode.UNAVAILABLE)
+    assert before == namespaces(cluster)
 
 
 def test_sigterm_leaves_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
