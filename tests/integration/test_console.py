@@ -112,7 +112,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         browser.wait_for("#nodes", f"{third.name}● down")
         second.kill()
         browser.wait_for("#summary", "Quorum lost")
-        browser.wait_for("#findings", "quorum-lost.md")
+        browser.wait_for("#findings", "raftcache help quorum-lost")
         assert [] == browser.texts(".stale")
         browser.photograph("quorum-lost")
         documents.append(json.loads(first.http("/api/v1/cluster")[1]))
