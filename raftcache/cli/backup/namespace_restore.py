@@ -29,11 +29,10 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, printable
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
-from raftcache.cli.transfer.importer import BATCH_BYTES, BATCH_LINES, ClusterClock
+from raftcache.cli.transfer.importer import ClusterClock
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
-from raftcache.client.model.ops import Operation, put
-from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
@@ -125,12 +124,10 @@ class _KeyWriter:
 
     def __init__(self, client: Client, commands: NamespaceCommands, progress: TransferProgress) -> None:
         self.written = self.expired = 0
-        self._client = client
         self._progress = progress
         self._clock = ClusterClock(client)
-        self._collections = CollectionWriter(commands, _raise_refusal)
-        self._puts: dict[bytes, Operation[PutResult]] = {}
-        self._put_bytes = 0
+        self._values = ValueWriter(client, _raise_failure)
+        self._collections = CollectionWriter(commands, _raise_failure)
 
     def write(self, keys: Iterable[RestorableKey]) -> None:
         """Writes those of `keys` that have not expired. Raises: `CliError` for a refused key; `RaftCacheError`."""
@@ -139,39 +136,30 @@ class _KeyWriter:
                 self.expired += 1
                 continue
             if isinstance(saved.content, bytes):
-                self._add_put(saved, saved.content)
+                self._values.write(saved.key, saved.content, ttl=_ttl_of(saved), sliding=bool(saved.sliding_ms))
             else:
                 for part in saved.content:
                     self._progress.pause(0)  # This notices Ctrl-C.
                     self._collections.write(part, CollectionTtl(at_ms=saved.expire_at_ms))
             self.written += 1
-        self._send_puts()
+        self._values.flush()
         self._collections.flush()
 
-    def _add_put(self, saved: RestorableKey, value: bytes) -> None:
-        """Adds the write of a plain value to the next batch, after sending the current batch if that is full."""
-        size = len(saved.key) + len(value)
-        if len(self._puts) >= BATCH_LINES or self._put_bytes + size > BATCH_BYTES:
-            self._send_puts()
-        fixed = math.inf if saved.expire_at_ms is None else datetime.fromtimestamp(saved.expire_at_ms / 1000, UTC)
-        ttl = saved.sliding_ms / 1000 if saved.sliding_ms else fixed
-        self._puts[saved.key] = put(saved.key, value, ttl=ttl, sliding=bool(saved.sliding_ms))
-        self._put_bytes += size
 
-    def _send_puts(self) -> None:
-        """Sends the batch of plain values. Raises: `CliError` for the first key that the cluster refuses; one of
-        `OUTAGE_ERRORS`.
-        """
-        puts, self._puts, self._put_bytes = self._puts, {}, 0
-        for key, outcome in zip(puts, self._client.batch(list(puts.values())), strict=True):
-            if isinstance(outcome, OUTAGE_ERRORS):
-                raise outcome
-            if isinstance(outcome, RaftCacheError):
-                _raise_refusal(key, outcome)
+def _ttl_of(saved: RestorableKey) -> float | datetime:
+    """Returns the `ttl` argument of the put that restores a key: its sliding TTL in seconds, its expiry, or infinity."""
+    if saved.sliding_ms:
+        return saved.sliding_ms / 1000
+    return math.inf if saved.expire_at_ms is None else datetime.fromtimestamp(saved.expire_at_ms / 1000, UTC)
 
 
-def _raise_refusal(key: bytes, error: RaftCacheError) -> NoReturn:
-    """Raises the `CliError` that ends the restore of a namespace because the cluster has refused `key` with `error`."""
+def _raise_failure(key: bytes, error: RaftCacheError) -> NoReturn:
+    """Ends an attempt to restore a namespace because the write of `key` has failed.
+
+    Raises: `error` itself if it is one of `OUTAGE_ERRORS`, so that the restore starts again; otherwise `CliError`.
+    """
+    if isinstance(error, OUTAGE_ERRORS):
+        raise error
     refusal = to_cli_error(error)
     message = f"nothing is restored, because the key {printable(key[:80])} was refused: {error.message}"
     raise CliError(message, code=refusal.code, hint=refusal.hint) from error

@@ -7,6 +7,7 @@
 - `exporter`: reads the keys of a namespace as JSON lines.
 - `importer`: writes such lines into a namespace.
 - `lines`: the format of the lines.
+- `value_writer`: writes plain values in batches.
 - `collection_writer`: writes collections so that no client sees a part of one.
 - `collection_reader`: reads collections in parts, from the cluster or from Redis.
 - `databases`: finds and creates the namespaces of Redis databases.

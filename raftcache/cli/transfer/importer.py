@@ -14,18 +14,14 @@ from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWr
 from raftcache.cli.transfer.lines import KeyLine
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.parts import CollectionPart
-from raftcache.client.model.ops import Operation, get, put
-from raftcache.client.model.results import Entry, PutResult
+from raftcache.cli.transfer.value_writer import BATCH_KEYS_MAX, ValueWriter
+from raftcache.client.model.ops import get, put
+from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 
-BATCH_LINES = 500
-BATCH_BYTES = 1 << 20
-"""The most bytes in one batch of an import, which is a quarter of what a node accepts by default. `BATCH_LINES` limits
-a batch too, to half of the operations that a node accepts.
-"""
 PROBE_EXPIRY_MS = 4_102_444_800_000
 """The expiry time (the year 2100) of the temporary key from whose TTL an import learns the cluster's clock."""
 _PARTLY_IMPORTED = "the lines before it are imported, and perhaps some after it"
@@ -67,17 +63,12 @@ class Importer:
 
     def __init__(self, client: Client, commands: NamespaceCommands, clock: ClusterClock) -> None:
         self.expired = 0
-        self._client = client
         self._clock = clock
         self._default_ttl_ms = cache(commands.default_ttl_ms)
         self._collections = CollectionWriter(commands, _raise_refusal)
-        self._puts: dict[int, Operation[PutResult]] = {}
-        """The plain values that are not sent yet, by line number."""
-        self._put_count = self._batch_bytes = 0
-        self._value_bytes: dict[int, int] = {}
-        """The size of each plain value that is not sent yet, by line number."""
-        self._batch_keys: set[bytes] = set()
-        """The keys that were seen since everything was last sent.
+        self._values = ValueWriter(client, self._raise_value_failure)
+        self._recent: dict[bytes, tuple[int, int]] = {}
+        """The line number and the size of the plain value of each key that was seen since everything was last sent.
         Lines of the same key must not overtake each other.
         """
         self._previous: CollectionPart | None = None
@@ -90,7 +81,7 @@ class Importer:
     @property
     def imported(self) -> int:
         """The number of keys that are written."""
-        return self._put_count + self._collections.written
+        return self._values.written + self._collections.written
 
     @property
     def collections(self) -> int:
@@ -134,9 +125,9 @@ class Importer:
         if at_ms is not None:
             check_ttl(at_ms, TtlKind.UNTIL)
         if part is None or not part.number:
-            if line.key in self._batch_keys or len(self._batch_keys) >= BATCH_LINES or self._batch_bytes >= BATCH_BYTES:
+            if line.key in self._recent or len(self._recent) >= BATCH_KEYS_MAX:
                 self._flush()
-            self._batch_keys.add(line.key)
+            self._recent[line.key] = number, len(content) if isinstance(content, bytes) else 0
             self._skips = at_ms is not None and self._clock.has_passed(at_ms)
             self.expired += self._skips
         if self._skips:
@@ -147,9 +138,7 @@ class Importer:
             return
         forever = None if line.has_default_ttl else math.inf
         ttl = forever if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC)
-        self._puts[number] = put(line.key, content, ttl=ttl)
-        self._value_bytes[number] = len(content)
-        self._batch_bytes += len(line.key) + len(content)
+        self._values.write(line.key, content, ttl=ttl)
 
     def _check_order(self, part: CollectionPart | None) -> None:
         """Checks that the parts of each collection come on consecutive lines, in order and with none missing. `part` is
@@ -169,21 +158,24 @@ class Importer:
 
     def _flush(self) -> None:
         """Sends the buffered plain values and small collections. Raises: `CliError` for the first that fails."""
-        puts, self._puts, self._batch_keys, self._batch_bytes = self._puts, {}, set(), 0
-        sizes, self._value_bytes = self._value_bytes, {}
-        outcomes = self._client.batch(list(puts.values()))
+        self._values.flush()
         self._collections.flush()
-        for number, outcome in zip(puts, outcomes, strict=True):
-            if isinstance(outcome, TOO_LARGE):
-                raise CliError(
-                    f"line {number}: the value has {sizes[number]} bytes, more than limits.value_bytes_max allows",
-                    code=ExitCode.USAGE,
-                    hint=f"{larger_values_hint(sizes[number])}\n{_PARTLY_IMPORTED}",
-                )
-            if isinstance(outcome, RaftCacheError):
-                code = to_cli_error(outcome, writes=True).code
-                raise CliError(f"line {number}: {outcome.message}", code=code, hint=_PARTLY_IMPORTED)
-        self._put_count += len(puts)
+        self._recent.clear()
+
+    def _raise_value_failure(self, key: bytes, error: RaftCacheError) -> NoReturn:
+        """Raises the `CliError` for a plain value whose write has failed. It first sends the buffered collections, so
+        that all earlier lines are imported.
+        """
+        self._collections.flush()
+        number, size = self._recent[key]
+        if isinstance(error, TOO_LARGE):
+            raise CliError(
+                f"line {number}: the value has {size} bytes, more than limits.value_bytes_max allows",
+                code=ExitCode.USAGE,
+                hint=f"{larger_values_hint(size)}\n{_PARTLY_IMPORTED}",
+            )
+        code = to_cli_error(error, writes=True).code
+        raise CliError(f"line {number}: {error.message}", code=code, hint=_PARTLY_IMPORTED)
 
 
 def _raise_refusal(key: bytes, error: RaftCacheError) -> NoReturn:

@@ -17,6 +17,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.transfer import value_writer
 from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
 from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown
 from raftcache.storage.backup.archive import BackupArchive
@@ -103,7 +104,7 @@ def test_values_come_back_with_their_ttls_and_limits(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The backup is made to look 10,000 s old. The expired and the leased key are left out, and the original stays."""
-    monkeypatch.setattr(namespace_restore, "put", put := Mock(wraps=ops.put))
+    monkeypatch.setattr(value_writer, "put", put := Mock(wraps=ops.put))
     said = restore(cluster, "hot", "new", location=changed_backup(cluster, tmp_path / "b", "day_offset_ms", -(10**7)))
     assert "702 keys" in said
     assert "1 had expired" in said

@@ -20,8 +20,8 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.transfer import convert
 from raftcache.cli.transfer.collection_writer import CollectionWriter, temporary_key
-from raftcache.cli.transfer.importer import BATCH_LINES
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.value_writer import BATCH_KEYS_MAX
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest, NamespaceNotFound, PreconditionFailed
 from raftcache.statemachine.model.slots import slot_of
 from tests.framework.processes.cluster import running
@@ -165,7 +165,7 @@ def test_a_file_that_lacks_a_part_changes_no_key(space: Space) -> None:
 def test_lines_take_effect_in_order_and_get_the_default_ttl(space: Space) -> None:
     """A collection and a plain value of one key do not overtake each other, also across batches."""
     space.cli("namespace", "set", space.name, "--default-ttl", "1h")
-    lines = [{"key": f"k{number}", "value": ""} for number in range(BATCH_LINES + 1)]
+    lines = [{"key": f"k{number}", "value": ""} for number in range(BATCH_KEYS_MAX + 1)]
     lines += [{"key": "h", "type": "set", "elements": ["a"]}, {"key": "h", "value": "last"}]
     lines += [
         {"key": "z", "type": "zset", "elements": [["a", 1.5]]},
