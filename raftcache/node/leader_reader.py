@@ -12,7 +12,7 @@ learns of the result, the caller must do one of these:
 from raftcache.errors import Corruption, InvalidRequest, Unavailable, UnsupportedVersion
 from raftcache.ids import ShardId, Slot
 from raftcache.node.engine import Engine
-from raftcache.statemachine.collections.pager import PageSource
+from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.result_codec import error_of
@@ -135,6 +135,19 @@ class LeaderReader:
             )
         return page.value
 
+    def pages_of(self, owner: KeyEntry, namespace: int) -> ReadOnlyPages:
+        """Returns a source of the pages of the collection whose key has the entry `owner`. It must be used before the
+        shard applies anything further.
+        """
+        prefix = page_prefix(slot_in(namespace, owner.key), id_of_root(owner.root))
+
+        def read(number: int) -> bytes:
+            page = self.page(owner, namespace, page_record_key(prefix, number))
+            assert page is not None, "nothing is applied while the pages are read"
+            return page
+
+        return ReadOnlyPages(read)
+
     def list_keys(self, operation: Scan | ListKeys, *, hide_due: bool = False) -> tuple[ScanResult, int]:
         """Returns one page of keys, and the work that this took in bytes (see `KeyTable.work_bytes`). It includes keys
         that are due to expire, as long as no applied log entry has reached their expiry time. With `hide_due` it
@@ -226,26 +239,3 @@ class LeaderReader:
             if history is not None and history.revision < first:
                 return True  # That replica has not applied the parent's last writes.
         return True
-
-
-class LeaderPages(PageSource):
-    """Reads the stored pages of the collection under the key `owner`, and counts their bytes. It must be used before
-    the shard applies anything further.
-    """
-
-    def __init__(self, reader: LeaderReader, owner: KeyEntry, namespace: int) -> None:
-        self.read_bytes = 0
-        self._reader = reader
-        self._owner = owner
-        self._namespace = namespace
-        self._prefix = page_prefix(slot_in(namespace, owner.key), id_of_root(owner.root))
-
-    def read_page(self, number: int) -> bytes:
-        """Returns the stored page with this number."""
-        page = self._reader.page(self._owner, self._namespace, page_record_key(self._prefix, number))
-        assert page is not None, "nothing is applied while the pages are read"
-        self.read_bytes += len(page)
-        return page
-
-    def count_kept_page(self, size: int, items: int) -> None:
-        """Does nothing, because `read_bytes` already includes every page that stays in memory."""

@@ -35,11 +35,15 @@ class ReadOnlyPages(PageSource):
     """
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
+        self.read_bytes = 0
+        """The total size of the pages that were read so far."""
         self._read = read
 
     def read_page(self, number: int) -> bytes:
         """Returns the stored page with this number."""
-        return self._read(number)
+        page = self._read(number)
+        self.read_bytes += len(page)
+        return page
 
     def count_kept_page(self, size: int, items: int) -> None:
         """Does nothing, because the memory of this collection's reader has no limit."""

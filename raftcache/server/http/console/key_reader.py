@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from raftcache.errors import Unavailable
 from raftcache.ids import ShardId
-from raftcache.node.leader_reader import LeaderPages, LeaderReader
+from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.node import Node
 from raftcache.server.http.console.text import abbreviated, printable
 from raftcache.shard.rpc.declaration import Rpc
@@ -39,7 +39,7 @@ class KeySummary(Struct):
     """What the key browser shows of a key besides its value."""
 
     stored_key: bytes
-    """The key itself, or of a long key its beginning and a hash."""
+    """The key as it is stored. A long key is stored as its first bytes, followed by a hash of the whole key."""
     type: str
     ttl_ms: int | None
     sliding: bool
@@ -126,7 +126,7 @@ class KeyReader:
         if not entry.root:
             part = entry.value[offset : offset + VALUE_BYTES_MAX]
             return ValuePreview(summary, offset + len(part), value=printable(part, keep="\n\t\\"))
-        pages, elements = LeaderPages(reader, entry, request.namespace), []
+        pages, elements = reader.pages_of(entry, request.namespace), []
         lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)
         shown_bytes = 0
         for label, content in _labeled_elements(decode_collection(entry.root, pages, 0), lo, hi):
