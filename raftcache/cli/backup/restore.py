@@ -250,10 +250,7 @@ def _records_to_restore(
                 key=entry.key, value=entry.root or entry.value, version=entry.version, is_root=bool(entry.root)
             )
             if entry.expiry_ms:
-                saved.expire_at_ms, saved.sliding_ttl_ms = (
-                    max(1, entry.expiry_ms + head.day_offset_ms),
-                    entry.sliding_ms,
-                )
+                saved.expire_at_ms, saved.sliding_ttl_ms = head.wall_clock_expiry(entry.expiry_ms), entry.sliding_ms
             yield number, saved
         elif entry.root and pages_ever_of(entry.root):
             key, ranges = garbage_of_root(slot, entry.root)

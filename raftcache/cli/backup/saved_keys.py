@@ -62,7 +62,7 @@ def read_namespace(
         return page_prefix(slot_in(namespace, entry.key), id_of_root(entry.root))
 
     def restorable(entry: KeyEntry) -> RestorableKey:
-        at_ms = max(1, entry.expiry_ms + shard.head.day_offset_ms) if entry.expiry_ms else None
+        at_ms = shard.head.wall_clock_expiry(entry.expiry_ms) or None
         if not entry.root:
             return RestorableKey(entry.key, entry.value, at_ms, entry.sliding_ms)
         parts = _parts_of(entry, lambda number: pages.get(page_record_key(prefix_of(entry), number)))
