@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from raftcache.storage.backup.manifest import BackupManifest
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+CLOCK_SKEW_MS_MAX = 300_000
+"""How far ahead of the local clock the start of a backup may be before its date is distrusted."""
 
 
 @click.group()
@@ -324,7 +326,8 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
     """Returns the backup `name` in `location`, or without a name the newest one that is complete (or unfinished, if
     `complete` is false).
 
-    It does not guess: backups of several clusters, or an unreadable manifest, are an error. Raises: `CliError`.
+    It does not guess: backups of several clusters, a backup that is dated in the future, or an unreadable manifest are
+    an error. Raises: `CliError`.
     """
     from raftcache.storage.backup.archive import BackupArchive
 
@@ -340,7 +343,11 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
         raise CliError(f"{shown} holds no {_state_name(complete)} backup", code=ExitCode.NOT_FOUND, hint=hint)
     if len({manifests[archive].cluster for archive in fitting}) > 1:
         raise CliError(f"{shown} holds backups of several clusters: name one", code=ExitCode.USAGE, hint=hint)
-    return max(fitting, key=lambda archive: manifests[archive].started_ms)
+    newest = max(fitting, key=lambda archive: manifests[archive].started_ms)
+    if len(fitting) > 1 and manifests[newest].started_ms > SystemClock().wall_ms() + CLOCK_SKEW_MS_MAX:
+        message = f"{newest.url} is dated in the future, so it may not be the newest backup: name one"
+        raise CliError(message, code=ExitCode.USAGE, hint=hint)
+    return newest
 
 
 @contextmanager

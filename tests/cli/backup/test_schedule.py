@@ -223,3 +223,15 @@ def test_a_half_deleted_backup_is_not_complete(nightly: ScheduledCluster, monkey
 def test_a_bad_schedule_is_a_usage_error(run: Run, words: str) -> None:
     """The command ends before it looks for a cluster."""
     assert ExitCode.USAGE == run("backup", *words.split()).exit_code
+
+
+def test_a_backup_from_the_future_is_not_taken_for_the_newest(nightly: ScheduledCluster, run: Run) -> None:
+    """After a clock was wrong once, a command asks for a name instead of choosing that old backup for years."""
+    nightly.now_ms = 200 * 365 * 24 * HOUR
+    nightly.run(1)
+    assert 0 == run("backup", "verify", str(nightly.location)).exit_code
+    nightly.now_ms = 12 * HOUR
+    nightly.run(1)
+    refused = run("backup", "verify", str(nightly.location))
+    assert ExitCode.USAGE == refused.exit_code
+    assert "dated in the future" in refused.stderr
