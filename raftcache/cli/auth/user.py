@@ -129,8 +129,8 @@ def password(
 
 
 def _send_password(target: Target, request: Any, source: PasswordSource, output: str) -> None:
-    """Sends an admin request that has the field `password`, and prints the outcome in the format `output`. If `source`
-    has generated the password, it prints that too.
+    """Sends an admin request whose field `password` the caller has set, and prints the outcome in the format `output`.
+    It also prints the password if `source` says that it was generated.
     """
     change = send_change(target, request).change
     secret = request.password.decode() if source.generate else ""

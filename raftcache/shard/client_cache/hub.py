@@ -29,7 +29,10 @@ FETCH_BYTES_PER_TURN: Final = 1 << 20
 
 @dataclass(slots=True)
 class DelegationUpdate:
-    """One message of a caching client about its copies of one shard. `CacheRequest` in `cache.proto` has the details."""
+    """A client's message to a shard's leader about its delegation, which is its temporary right to cache keys. It can
+    acknowledge recalls, report dropped or read keys, ask for keys or more time, or end the delegation. `CacheRequest`
+    in `cache.proto` describes each field.
+    """
 
     acknowledged: int
     dropped: list[bytes]

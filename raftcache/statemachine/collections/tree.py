@@ -493,8 +493,8 @@ class CountedTree:
             return
 
     def _is_large_leaf(self, branch: Branch, at: int) -> bool:
-        """Returns whether the child of `branch` at position `at` is a leaf that exceeds the size of a page, because its
-        only item does. It does not read a leaf that is much larger.
+        """Returns whether the child of `branch` at position `at` is a leaf that is larger than a page, because its only
+        item is. If `branch` records a size of over two pages for it, the leaf is not even read.
         """
         if branch.level > 1:
             return False

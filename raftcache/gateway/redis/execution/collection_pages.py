@@ -54,8 +54,10 @@ class CollectionPages(PageSource):
         return page
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page of about `size` bytes with that many `items` that stays in memory. Raises: `BatchTooLarge`,
-        `Overloaded`.
+        """Counts a page that stays in memory against the memory limits of the running commands. The page has about
+        `size` bytes, and `items` is the number of its items.
+
+        Raises: `BatchTooLarge` if the commands have read too much; `Overloaded` if other requests need the memory.
         """
         self._meter.count_kept_page(size, items)
 

@@ -70,7 +70,9 @@ _SENDER: Final = -1
 
 
 class ScriptGroup:
-    """Consecutive Lua scripts of one slot and user that are to run speculatively, with the values of their keys."""
+    """Consecutive Lua scripts of one slot and user, with the values that their keys have before the first script. The
+    Lua process runs them in one round trip, by predicting the replies of their commands from those values.
+    """
 
     def __init__(self, user: int, deadline_ns: int) -> None:
         self.user = user
@@ -111,8 +113,9 @@ OnTranscripts = Callable[[list[Transcript]], None]
 
 
 class Speculator:
-    """Sends Lua scripts to the Lua process in batches for speculative runs, in which the replies to their commands are
-    predicted instead of fetched. A script whose speculative run has failed is refused for its next `BACKOFF_RUNS` runs.
+    """Sends batches of Lua scripts to the Lua process for speculative runs, in which the replies to their commands are
+    predicted. If such a run cannot be completed or a prediction is wrong, that user's script runs in the ordinary way
+    for its next `BACKOFF_RUNS` runs.
     """
 
     def __init__(self, interpreter: LuaInterpreter, schedule: Callable[[], None]) -> None:

@@ -85,11 +85,11 @@ class _WeightedSet:
         return self.weight * decode_score(value) if value else self.weight
 
 
-class _SetCombination:
-    """One run of a command that combines sets: its inputs, its options, and the memory that it holds."""
+class _SortedSetCombination:
+    """One run of ZUNION, ZINTER, ZDIFF or a variant: its inputs, its options, and the memory that it holds."""
 
     def __init__(self, view: SlotView, name: bytes) -> None:
-        """Prepares the command whose `name` is given in upper case."""
+        """Creates the state for the command with this upper-case `name`. The caller must then call `parse`."""
         self._view = view
         self._name = name
         self._inputs: list[_WeightedSet] = []
@@ -239,7 +239,7 @@ class _SetCombination:
 
 def _combine(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZUNION, ZINTER or ZDIFF. Returns the members of the result in order."""
-    combination = _SetCombination(view, keyword(arguments[0]))
+    combination = _SortedSetCombination(view, keyword(arguments[0]))
     yield from combination.parse(arguments[1:])
     chunks = yield from _in_order((yield from combination.result()))
     reply = yield from reply_of_members(view, chunks, with_scores=combination.with_scores)
@@ -249,7 +249,7 @@ def _combine(view: SlotView, arguments: list[bytes]) -> Steps:
 
 def _combine_and_store(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZUNIONSTORE, ZINTERSTORE or ZDIFFSTORE, which replace their first key by the result. Returns its size."""
-    combination = _SetCombination(view, keyword(arguments[0]))
+    combination = _SortedSetCombination(view, keyword(arguments[0]))
     yield from combination.parse(arguments[2:])
     # Adding the members in order fills the pages of the second tree completely.
     chunks = yield from _in_order((yield from combination.result()))
@@ -260,7 +260,7 @@ def _combine_and_store(view: SlotView, arguments: list[bytes]) -> Steps:
 
 def _zintercard(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZINTERCARD. Returns the size of the intersection, but at most its LIMIT."""
-    combination = _SetCombination(view, b"ZINTERCARD")
+    combination = _SortedSetCombination(view, b"ZINTERCARD")
     yield from combination.parse(arguments[1:])
     if combination.limit:
         return (yield from combination.count_up_to_limit())

@@ -204,8 +204,8 @@ def store_members(view: SlotView, key: bytes, chunks: Iterable[ScoredChunk], eve
 def remove_ranks(
     view: SlotView, key: bytes, members: SortedSet, ranks: tuple[int, int], event: bytes
 ) -> Iterator[None]:
-    """Removes the members with the `ranks` `[lo, hi)` from the sorted set under `key`, and saves it with the keyspace
-    event `event`.
+    """Removes the members with the `ranks` `[lo, hi)` from the sorted set under `key`, in steps, and saves the rest with
+    the keyspace event `event`. If no member remains, it deletes the key instead. An empty range changes nothing.
 
     Each removed member may change a page, and a command may change only so many. So if little is kept of a large set,
     that is copied to a new collection instead, and the old one is deleted in constant time.
