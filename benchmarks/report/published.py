@@ -65,6 +65,7 @@ HEADLINES = (
     ("gRPC gets, 64 outstanding", "grpc-get", ETCD),
     ("Redis SET, 50 clients", "set-50", REPLICATED),
     ("Redis GET, 50 clients", "get-50", VALKEY),
+    ("Redis GET, pipelines of 16", "get-pipelined", VALKEY),
 )
 """The rows of the README's table: the title, the workload, and the system to compare with."""
 
