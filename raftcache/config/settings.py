@@ -817,6 +817,13 @@ class TelemetrySection:
         0.01,
         description="The fraction of requests that are traced, among those whose caller made no sampling decision.",
     )
+    traced_requests_per_second_max: int = _count(
+        200,
+        1,
+        1_000_000,
+        description="The most requests of its clients that the node traces in a second, however many they have sampled. "
+        "Each span takes about 0.1 ms of CPU time; a read has one, and a write five.",
+    )
     otlp_endpoint: str = _text(
         "",
         description="The URL of the OpenTelemetry collector. Empty means OTEL_EXPORTER_OTLP_ENDPOINT, or else this host.",

@@ -13,6 +13,7 @@ Rules of this file:
 
 import importlib
 import os
+import random
 import socket
 import sys
 import threading
@@ -156,7 +157,7 @@ def make_tracer(
     # A thread of the library exports the spans, so the node waits neither for a collector nor for a blocked console.
     # The console's delay is short because a person is watching.
     processor = BatchSpanProcessor(exporter, schedule_delay_millis=100 if kind == "console" else None)
-    return _OtelTracer(_provider(processor, sample_ratio, attributes or {}))
+    return _OtelTracer(_provider(processor, attributes or {}), sample_ratio)
 
 
 def _console_exporter() -> "SpanExporter":
@@ -199,17 +200,15 @@ def _require(module: str, *, kind: str, extra: str) -> ModuleType:
         ) from error
 
 
-def _provider(processor: "SpanProcessor", sample_ratio: float, attributes: Mapping[str, str]) -> "TracerProvider":
-    """Returns an OpenTelemetry tracer provider that samples `sample_ratio` of new traces and passes their spans to
-    `processor`. The `OTEL_*` variables override the sampler and the resource `attributes`.
+def _provider(processor: "SpanProcessor", attributes: Mapping[str, str]) -> "TracerProvider":
+    """Returns an OpenTelemetry tracer provider that passes its spans to `processor`. The `OTEL_*` variables choose its
+    sampler, and override the resource `attributes`.
     """
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import TracerProvider
-    from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 
     own = {"service.name": "raftcache", "service.version": VERSION, "host.name": socket.gethostname(), **attributes}
     provider = TracerProvider(
-        sampler=None if os.environ.get("OTEL_TRACES_SAMPLER") else ParentBasedTraceIdRatio(sample_ratio),
         resource=Resource.create({**own, "process.pid": os.getpid()}).merge(OTELResourceDetector().detect()),
         shutdown_on_exit=False,
     )
@@ -220,32 +219,38 @@ def _provider(processor: "SpanProcessor", sample_ratio: float, attributes: Mappi
 class _OtelTracer:
     """Implements `Tracer` with OpenTelemetry. It uses its own provider, and leaves the global one untouched."""
 
-    __slots__ = ("_api", "_propagator", "_provider", "_tracer")
+    __slots__ = ("_api", "_empty_context", "_propagator", "_provider", "_random", "_sample_ratio", "_tracer")
     active = True
 
-    def __init__(self, provider: "TracerProvider") -> None:
+    def __init__(self, provider: "TracerProvider", sample_ratio: float) -> None:
+        """Creates a tracer that records `sample_ratio` of new traces, unless OTEL_TRACES_SAMPLER names a sampler."""
         from opentelemetry import trace
+        from opentelemetry.context import Context
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
         self._api = trace
+        self._empty_context = Context()
+        self._random = random.Random()
+        self._sample_ratio = 1.0 if os.environ.get("OTEL_TRACES_SAMPLER") else sample_ratio
         self._propagator = TraceContextTextMapPropagator()
         self._provider = provider
         self._tracer = provider.get_tracer("raftcache.node", VERSION)
 
     def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
         """Starts an OpenTelemetry span below `parent`, or else below the remote span that the W3C `traceparent` names,
-        or else as a new trace.
+        or else as a new trace. Returns `NO_SPAN` for a new trace that is not sampled.
         """
-        from opentelemetry.context import Context
-
         assert name in SPANS, f"{name} is not in names.SPANS"
         # An empty context, never the current one: a span's parent is what the caller says, not what happens to be open.
-        context = Context()
+        context = self._empty_context
         if isinstance(parent, _OtelSpan):
             context = self._api.set_span_in_context(parent.inner, context)
         elif traceparent:
             # What cannot be read counts as absent.
             context = self._propagator.extract({"traceparent": traceparent}, context)
+        # The SDK could sample too, but it takes as long to drop a span as the node takes to serve a read.
+        if parent is NO_SPAN or (not context and self._random.random() >= self._sample_ratio):
+            return NO_SPAN
         return _OtelSpan(self._tracer.start_span(name, context=context, kind=self._api.SpanKind[SPANS[name]]))
 
     def close(self) -> None:

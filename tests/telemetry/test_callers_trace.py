@@ -1,6 +1,7 @@
 """The spans of a request belong to its caller's trace, at the gateway and at the node that it is forwarded to."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.message import Message
@@ -8,11 +9,12 @@ from google.protobuf.message import Message
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.messages import EntryKind, LogEntry
-from raftcache.shard.replica.tracing import REQUESTS_PER_PARENT_MAX, EntryTraces, TracingSubmitter
+from raftcache.shard.replica.tracing import REQUESTS_PER_PARENT_MAX, EntryTraces, TraceRateLimit, TracingSubmitter
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.v1 import kv_pb2, lease_pb2
+from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
 from tests.framework.nodes.cluster import TIMEOUT_NS, InProcessCluster, PendingRequest
@@ -53,6 +55,33 @@ def test_a_large_batch_adds_a_bounded_number_of_spans(monkeypatch: pytest.Monkey
     caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
     caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"%d" % number) for number in range(200)]))
     assert (200, REQUESTS_PER_PARENT_MAX) == (len(node.requests), len(exporter.get_finished_spans()))
+
+
+def test_callers_cannot_force_more_spans_than_the_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All requests are served. Those that are not sampled do not count, and the next second has a new allowance."""
+    node, clock, (tracer, exporter) = MemoryNode(), ManualClock(), recorded()
+    submitter = TracingSubmitter(node, tracer, limit=TraceRateLimit(clock, 3))
+    caller = Caller(node, replace(node.gateway(), node=submitter, tracing=True))
+    totals = []
+    for number, (pause_ms, flags) in enumerate([(0, "02"), (0, "03"), (0, "01"), (999, "01"), (1, "01")], 1):
+        clock.advance_ms(pause_ms)
+        monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": f"00-{TRACE:032x}-{number:016x}-{flags}"})
+        caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"a"), get_item(b"b")]))
+        totals.append(len(exporter.get_finished_spans()))
+    assert (10, [0, 2, 3, 3, 5]) == (len(node.requests), totals)
+
+
+@pytest.mark.parametrize(("traceparent", "calls"), [("", 0), ("garbage", 0), (SAMPLED.removesuffix("01") + "00", 1)])
+def test_a_batch_that_is_not_sampled_calls_the_sdk_at_most_once(
+    traceparent: str, calls: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A dropped span for each operation would double the CPU time of the batch."""
+    monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": traceparent})
+    node, (tracer, _) = MemoryNode(), recorded(0.0)
+    monkeypatch.setattr(tracer, "_tracer", sdk := Mock(wraps=tracer._tracer))
+    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
+    caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"a"), get_item(b"b")]))
+    assert calls == sdk.start_span.call_count
 
 
 def test_a_replaced_entry_is_not_shown_as_committed() -> None:

@@ -14,6 +14,7 @@ One sync or log entry serves many writes. Each sampled write gets its own spans 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import NotLeader, RaftCacheError
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.messages import LogEntry
@@ -112,34 +113,71 @@ def start_forward_spans(tracer: Tracer, requests: list[Request]) -> dict[Request
     }
 
 
+class TraceRateLimit:
+    """Limits the requests that a node traces in each second. Callers decide which requests are sampled, and tracing a
+    request takes several times the CPU time of serving it.
+    """
+
+    def __init__(self, clock: Clock, per_second: int) -> None:
+        self._clock = clock
+        self._per_second = per_second
+        self._second = 0
+        self._count = 0
+
+    def is_reached(self) -> bool:
+        """Returns whether no further request may be traced in the current second."""
+        second = self._clock.monotonic_ns() // NS_PER_SECOND
+        if second != self._second:
+            self._second, self._count = second, 0
+        return self._count >= self._per_second
+
+    def count(self) -> None:
+        """Counts one traced request against the limit."""
+        self._count += 1
+
+
 class TracingSubmitter:
     """A `Submitter` that wraps each request in a tracing span, as a child of its `traceparent`. It is used only while
     tracing is on.
     """
 
-    def __init__(self, node: Submitter, tracer: Tracer, *, forwarded: bool = False) -> None:
-        """Wraps `node`, so that each request submitted to it gets a tracing span. With `forwarded`, the requests come
-        from another node, and only those that carry a trace context get one.
+    def __init__(
+        self, node: Submitter, tracer: Tracer, *, forwarded: bool = False, limit: TraceRateLimit | None = None
+    ) -> None:
+        """Wraps `node`, so that each sampled request gets a tracing span, up to `limit`. With `forwarded`, the requests
+        come from another node, and only those that carry a trace context get one.
         """
         self._forwarded = forwarded
+        self._limit = limit
         self._node = node
         self._tracer = tracer
         self._traced: dict[str, int] = {}
-        """The number of requests that have got a span, by the `traceparent` of their caller."""
+        """The number of requests that have got a span, by the `traceparent` of their caller. A caller's span that is
+        not sampled has the maximum, so that the rest of its batch is skipped.
+        """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Starts a span for each request and submits them to the node. A span ends when its reply is delivered to
-        `sink`.
+        """Starts a span for each sampled request, and submits all requests to the node. A span ends when its reply
+        is delivered to `sink`.
         """
         spans: dict[int, Span] = {}
+        name, limit = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY, self._limit
         for request in requests:
-            if not self._admit(request.traceparent[:TRACEPARENT_LENGTH]):
+            if limit is not None and limit.is_reached():
+                break
+            parent = request.traceparent[:TRACEPARENT_LENGTH]
+            if not self._admit(parent):
                 continue
-            name = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY
-            request.span = self._tracer.start(name, traceparent=request.traceparent)
-            request.span.set("operation", type(request.operation).__name__)
-            spans[id(request.token)] = request.span
-        self._node.submit(requests, _TracedSink(sink, spans))
+            span = self._tracer.start(name, traceparent=request.traceparent)
+            if span.recording:
+                span.set("operation", type(request.operation).__name__)
+                request.span = span
+                spans[id(request.token)] = span
+                if limit is not None:
+                    limit.count()
+            elif parent:
+                self._traced[parent] = REQUESTS_PER_PARENT_MAX
+        self._node.submit(requests, _TracedSink(sink, spans) if spans else sink)
 
     def _admit(self, traceparent: str) -> bool:
         """Returns whether a request whose caller's span is `traceparent` gets a span, and counts it if so."""
