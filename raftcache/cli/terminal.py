@@ -89,11 +89,13 @@ def fitted_table(
     *,
     right: Sequence[str] = (),
     optional: Sequence[str] = (),
+    wide: bool = False,
 ) -> str:
     """Returns a table that fits the output. Its cells may be styled, and a column of empty cells is left out.
 
     The columns that `right` names are aligned to the right. While the table is too wide, those that `optional` names are
-    left out, in that order. After that, the widest cells continue on further lines.
+    left out, in that order. After that, the widest cells continue on further lines. With `wide`, the table takes as much
+    room as it needs.
     """
     records = [dict(zip(headings, map(str, row), strict=True)) for row in rows]
     widths = {
@@ -102,7 +104,7 @@ def fitted_table(
         if any(record[heading] for record in records)
     }
     spare, width = list(optional), output_width()
-    while sum(widths.values()) + 2 * (len(widths) - 1) > width:
+    while not wide and sum(widths.values()) + 2 * (len(widths) - 1) > width:
         if spare:
             widths.pop(spare.pop(0), None)
         else:

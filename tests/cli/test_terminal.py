@@ -45,6 +45,18 @@ def test_status_leads_with_the_problems_and_fits_100_columns(name: str, run: Run
     assert lines[-1].startswith("1,009 more shards, 1,008 of them in need of attention")
 
 
+@pytest.mark.parametrize("name", NAMES, ids=["short", "pod", "domain", "extreme"])
+@pytest.mark.parametrize(("group", "column"), [("node", "PEERS"), ("shard", "COMMIT")])
+def test_a_list_fits_100_columns_unless_it_is_wide(
+    group: str, column: str, name: str, run: Run, admin: FakeAdmin
+) -> None:
+    """A wide list has the column that is left out first, and the full names."""
+    admin.clusters = [troubled_cluster(name, 3)]
+    fitted, wide = (run(group, "list", *flags, "--endpoints", admin.address).stdout for flags in ([], ["--wide"]))
+    assert max(map(len, fitted.splitlines())) <= 100
+    assert {column, admin.clusters[0].nodes[0].name} <= set(wide.split())
+
+
 def test_a_frequent_problem_does_not_hide_a_rare_one(run: Run, admin: FakeAdmin) -> None:
     """Only a few findings of each code are shown, and the others are counted."""
     for number in range(100):

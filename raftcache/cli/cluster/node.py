@@ -41,9 +41,10 @@ def node() -> None:
 
 
 @node.command("list")
+@click.option("--wide", is_flag=True, help="Show all columns in full, with one line for each node.")
 @target_options
 @output_option
-def list_(target: Target, output: str) -> None:
+def list_(wide: bool, target: Target, output: str) -> None:
     """List the nodes of the cluster.
 
     \b
@@ -58,7 +59,7 @@ def list_(target: Target, output: str) -> None:
     if output == JSON:
         write_json("nodes", {"nodes": [node_document(each) for each in cluster.nodes]})
     else:
-        click.echo(nodes_text(cluster))
+        click.echo(nodes_text(cluster, wide=wide))
 
 
 @node.command()

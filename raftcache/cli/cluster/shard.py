@@ -31,9 +31,10 @@ def shard() -> None:
 
 
 @shard.command("list")
+@click.option("--wide", is_flag=True, help="Show all columns in full, with one line for each shard.")
 @target_options
 @output_option
-def list_(target: Target, output: str) -> None:
+def list_(wide: bool, target: Target, output: str) -> None:
     """List all shards with their sizes, leaders and replicas. Shard 0 is the catalog.
 
     \b
@@ -48,7 +49,7 @@ def list_(target: Target, output: str) -> None:
     if output == JSON:
         write_json("shards", {"shards": [shard_document(cluster, each) for each in cluster.shards]})
     else:
-        click.echo(shards_text(cluster))
+        click.echo(shards_text(cluster, wide=wide))
 
 
 @shard.command()

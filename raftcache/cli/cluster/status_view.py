@@ -4,15 +4,14 @@ People give nodes their names, and the cluster gives them numeric ids. Commands 
 """
 
 from collections import Counter
-
-import click
+from collections.abc import Sequence
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
 from raftcache.cli.cluster.job_view import job_document, jobs_summary
 from raftcache.cli.terminal import NO_BREAK_SPACE, fitted_table, green, red, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import Document, format_bytes, plural, table
+from raftcache.cli.toolkit.output import Document, format_bytes, plural
 from raftcache.labels import LABELS
 
 SHARDS_SHOWN_MAX = 16
@@ -167,30 +166,44 @@ def _shards_summary(cluster: Cluster) -> str:
     shown, names = list(cluster.shards), short_names(cluster)
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = sorted(filter(needs_attention, shown), key=lambda shard: (bool(shard.leader), shard.failure_tolerance))
-    rows = [
-        (
-            shard.shard,
-            _slots_text(shard),
-            names.get(shard.leader_node, shard.leader_node) if shard.leader else red("NONE"),
-            f"{shard.keys:,}" if shard.HasField("keys") else "-",
-            size_text(shard),
-            red("LOST") if shard.failure_tolerance < 0 else shard.failure_tolerance or yellow("0"),
-            " ".join(
+    if not shown:
+        return wrap("no shard needs attention; `raftcache shard list` shows them")
+    listed = shown[:SHARDS_SHOWN_MAX]
+    headings = ("SHARD", "SLOTS", "LEADER", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
+    lines = [_shards_table(listed, names, headings)]
+    if more := len(cluster.shards) - len(listed):
+        troubled = f"{len(shown) - len(listed):,} of them in need of attention"
+        lines.append(wrap(f"{plural(more, 'more shard')}, {troubled}: see `raftcache shard list`"))
+    return "\n".join(lines)
+
+
+def _shards_table(
+    shards: Sequence[admin_pb2.Shard], names: dict[int, str], headings: Sequence[str], *, wide: bool = False
+) -> str:
+    """Returns a table of `shards` with the columns `headings`, and below it their changes in progress. `names` has the
+    name of each node by its id. The table fits the output unless it is `wide`.
+    """
+    records = [
+        {
+            "SHARD": shard.shard,
+            "SLOTS": _slots_text(shard),
+            "LEADER": names.get(shard.leader_node, shard.leader_node) if shard.leader else red("NONE"),
+            "TERM": shard.term,
+            "COMMIT": shard.commit_index,
+            "KEYS": f"{shard.keys:,}" if shard.HasField("keys") else "-",
+            "SIZE": size_text(shard),
+            "MAY FAIL": red("LOST") if shard.failure_tolerance < 0 else shard.failure_tolerance or yellow("0"),
+            "REPLICAS": " ".join(
                 _replica_text(names.get(each.node, str(each.node)), each).replace(" ", NO_BREAK_SPACE)
                 for each in shard.replicas
             ),
-        )
-        for shard in shown[:SHARDS_SHOWN_MAX]
+        }
+        for shard in shards
     ]
-    headings = ("SHARD", "SLOTS", "LEADER", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
-    lines = [fitted_table(headings, rows, right=("SHARD", "KEYS", "SIZE", "MAY FAIL"))] if rows else []
-    lines += [wrap(shard.change, prefix=f"shard {shard.shard}: ") for shard in shown[: len(rows)] if shard.change]
-    if not rows:
-        lines.append(wrap("no shard needs attention; `raftcache shard list` shows them"))
-    elif more := len(cluster.shards) - len(rows):
-        troubled = f"{len(shown) - len(rows):,} of them in need of attention"
-        lines.append(wrap(f"{plural(more, 'more shard')}, {troubled}: see `raftcache shard list`"))
-    return "\n".join(lines)
+    rows = [[record[heading] for heading in headings] for record in records]
+    numbers = ("SHARD", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL")
+    changes = [wrap(shard.change, prefix=f"shard {shard.shard}: ") for shard in shards if shard.change]
+    return "\n".join([fitted_table(headings, rows, right=numbers, optional=("COMMIT", "TERM"), wide=wide), *changes])
 
 
 def needs_attention(shard: admin_pb2.Shard) -> bool:
@@ -210,13 +223,13 @@ def _tolerance_text(tolerance: int) -> str:
     return f"tolerates {plural(tolerance, 'node failure')}"
 
 
-def nodes_text(cluster: Cluster) -> str:
-    """Returns the table of `raftcache node list`, with one line for each node, however long."""
+def nodes_text(cluster: Cluster, *, wide: bool) -> str:
+    """Returns the table of `raftcache node list`. It fits the output, unless `wide` asks for all columns."""
     rows = [
         (
             node.name,
             node.node,
-            click.unstyle(_state_text(node)),
+            _state_text(node),
             _version_text(node),
             node.replicas,
             node.leaders,
@@ -227,9 +240,9 @@ def nodes_text(cluster: Cluster) -> str:
         )
         for node in sorted(cluster.nodes, key=lambda each: (each.name, each.node))
     ]
-    labels = "LABELS" if any(row[-1] for row in rows) else ""
-    headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS", labels)
-    return table(headings, rows, right=frozenset({4, 5}))
+    headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS", "LABELS")
+    optional = ("PEERS", "CATALOG", "VERSION", "CLIENTS", "LABELS")
+    return fitted_table(headings, rows, right=("REPLICAS", "LEADS"), optional=optional, wide=wide)
 
 
 def _state_text(node: admin_pb2.Node) -> str:
@@ -249,25 +262,11 @@ def _version_text(node: admin_pb2.Node) -> str:
     return f"{node.version} ({node.build})" if node.build else node.version or "-"
 
 
-def shards_text(cluster: Cluster) -> str:
-    """Returns the table of `raftcache shard list`, with one line for each shard, however long."""
-    rows = [
-        (
-            shard.shard,
-            _slots_text(shard),
-            node_name(cluster, shard.leader_node) if shard.leader else "NONE",
-            shard.term,
-            shard.commit_index,
-            shard.keys if shard.HasField("keys") else "-",
-            size_text(shard),
-            shard.failure_tolerance if shard.failure_tolerance >= 0 else "LOST",
-            " ".join(_replica_text(node_name(cluster, replica.node), replica) for replica in shard.replicas),
-            shard.change,
-        )
-        for shard in cluster.shards
-    ]
-    headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL", "REPLICAS", "CHANGE")
-    return table(headings, rows, right=frozenset({0, 3, 4, 5, 6, 7}))
+def shards_text(cluster: Cluster, *, wide: bool) -> str:
+    """Returns the table of `raftcache shard list`. It fits the output, unless `wide` asks for all columns and full names."""
+    names = {node.node: node_name(cluster, node.node) for node in cluster.nodes} if wide else short_names(cluster)
+    headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
+    return _shards_table(cluster.shards, names, headings, wide=wide)
 
 
 def size_text(shard: admin_pb2.Shard) -> str:
