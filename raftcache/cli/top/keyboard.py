@@ -6,6 +6,7 @@ import sys
 import time
 
 from raftcache.cli.terminal import terminal_size
+from raftcache.cli.toolkit.exits import interrupt_on_termination
 
 
 def wait_for_quit(seconds: float) -> bool:
@@ -20,11 +21,12 @@ def wait_for_quit(seconds: float) -> bool:
 
     keyboard = sys.stdin.fileno()
     mode = termios.tcgetattr(keyboard)
-    try:
-        tty.setcbreak(keyboard, termios.TCSANOW)  # This keeps what was typed since the last wait.
-        return bool(select.select([keyboard], [], [], seconds)[0]) and b"q" in os.read(keyboard, 1024)
-    finally:
-        termios.tcsetattr(keyboard, termios.TCSANOW, mode)
+    with interrupt_on_termination():
+        try:
+            tty.setcbreak(keyboard, termios.TCSANOW)  # This keeps what was typed since the last wait.
+            return bool(select.select([keyboard], [], [], seconds)[0]) and b"q" in os.read(keyboard, 1024)
+        finally:
+            termios.tcsetattr(keyboard, termios.TCSANOW, mode)
 
 
 def _has_keyboard() -> bool:

@@ -2,7 +2,9 @@
 
 import json
 import os
+import signal
 import sys
+import termios
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +103,19 @@ def test_all_tables_fit_a_small_terminal_and_q_ends_it(busy: str) -> None:
         assert read_screen(terminal) in ("", "q")
     assert (23, True) == (len(lines), max(map(len, lines)) <= 80)
     assert "1.5GiB" in lines[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("state_home")
+def test_sigterm_restores_the_terminal(busy: str) -> None:
+    """Otherwise the terminal would no longer show what its user types."""
+    words = [sys.executable, "-m", "raftcache.cli", "top", "--endpoints", busy, "--timeout=1m", "--interval=1h"]
+    with on_terminal(words) as terminal:
+        read_screen(terminal, until="\x1b[J")
+        wait_until(lambda: not termios.tcgetattr(terminal)[3] & termios.ECHO, "top to read the keyboard")
+        os.kill(os.tcgetpgrp(terminal), signal.SIGTERM)
+        read_screen(terminal)
+        assert termios.tcgetattr(terminal)[3] & termios.ECHO
 
 
 @pytest.mark.slow
