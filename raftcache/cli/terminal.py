@@ -64,6 +64,12 @@ def output_width() -> int:
     return max(size.columns, WIDTH_MIN) if size else WIDTH
 
 
+def encodable(text: str) -> str:
+    """Returns `text` with a question mark for each character that the encoding of standard output lacks."""
+    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
+    return text.encode(encoding, "replace").decode(encoding)
+
+
 def visible_length(text: str) -> int:
     """Returns the number of characters in `text` without those of its styles."""
     return len(click.unstyle(text))
@@ -110,7 +116,7 @@ def fitted_table(
         else:
             widths[max(widths, key=widths.__getitem__)] -= 1
     titles = {heading: click.style(heading, bold=True) for heading in widths}
-    return "\n".join(_row_text(record, widths, right) for record in (titles, *records))
+    return encodable("\n".join(_row_text(record, widths, right) for record in (titles, *records)))
 
 
 def _row_text(cells: dict[str, str], widths: dict[str, int], right: Sequence[str]) -> str:

@@ -5,8 +5,10 @@ import sys
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.main import main
 from raftcache.node.admin.findings import NOTICES, PROBLEMS
 from tests.framework.cli.fake_admin import FakeAdmin, troubled_cluster
 from tests.framework.cli.shell import Run
@@ -94,6 +96,14 @@ def test_a_pipe_gets_colour_only_on_request(command: str, run: Run, troubled: st
     plain = run(command, "--endpoints", troubled, env={"FORCE_COLOR": ""}).stdout
     coloured = run(command, "--endpoints", troubled, env={"FORCE_COLOR": "1", "NO_COLOR": ""}).stdout
     assert (True, plain) == (RED in coloured, click.unstyle(coloured))
+
+
+@pytest.mark.usefixtures("state_home")
+def test_an_output_that_is_not_utf_8_gets_replacement_characters(troubled: str) -> None:
+    """Latin-1 has neither the lines of a diagram nor the ellipsis of an abbreviated name."""
+    runner = CliRunner(charset="latin-1")
+    assert "?? gateway" in runner.invoke(main, ["help", "tracing"]).stdout
+    assert "?raftcache-" in runner.invoke(main, ["status", "--endpoints", troubled]).stdout
 
 
 def test_an_event_is_one_line_in_a_pipe(run: Run, troubled: str) -> None:

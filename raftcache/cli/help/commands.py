@@ -6,7 +6,7 @@ import platform
 import click
 from click.shell_completion import get_completion_class
 
-from raftcache.cli.terminal import WIDTH, output_width
+from raftcache.cli.terminal import WIDTH, encodable, output_width
 from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
 from raftcache.version import BUILD, VERSION
 
@@ -57,7 +57,7 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
         click.echo(table(("TOPIC", "TITLE"), [(name, page_title(page)) for name, page in topics.items()]))
     elif page := topics.get("/".join(words)):
         usage = f"{command.get_help()}\n\n" if command else ""
-        click.echo_via_pager(usage + page_text(page, min(output_width(), WIDTH)))
+        click.echo_via_pager(encodable(usage + page_text(page, min(output_width(), WIDTH))))
     elif command:
         click.echo(command.get_help())
     else:
