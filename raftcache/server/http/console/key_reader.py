@@ -16,7 +16,7 @@ from raftcache.errors import Unavailable
 from raftcache.ids import ShardId
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.node import Node
-from raftcache.server.http.console.text import abbreviated, printable
+from raftcache.server.http.console.text import abbreviated, leading_part, printable
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
 from raftcache.statemachine.collections.elements import elements_of
@@ -124,7 +124,7 @@ class KeyReader:
         entry = found.entries[0]
         summary = _summary_of(entry)
         if not entry.root:
-            part = entry.value[offset : offset + VALUE_BYTES_MAX]
+            part = leading_part(entry.value[offset:], VALUE_BYTES_MAX)
             return ValuePreview(summary, offset + len(part), value=printable(part, keep="\n\t\\"))
         pages, elements = reader.pages_of(entry, request.namespace), []
         lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)

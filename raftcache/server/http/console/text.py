@@ -1,5 +1,7 @@
 """Turns the bytes of keys and values into text that a person can read, and that cannot pass for other text."""
 
+import codecs
+
 
 def printable(data: bytes, *, keep: str = "") -> str:
     """Returns a key or value as text. Backslashes, bytes that are not UTF-8, and control characters, which could
@@ -12,7 +14,13 @@ def printable(data: bytes, *, keep: str = "") -> str:
 
 def abbreviated(data: bytes, bytes_max: int) -> str:
     """Returns the first `bytes_max` bytes of a key or value as `printable` text, with an ellipsis if it has more."""
-    return printable(data[:bytes_max]) + ("…" if len(data) > bytes_max else "")
+    return printable(leading_part(data, bytes_max)) + ("…" if len(data) > bytes_max else "")
+
+
+def leading_part(data: bytes, bytes_max: int) -> bytes:
+    """Returns the first `bytes_max` bytes of `data`, or up to three fewer so that no UTF-8 character is cut in two."""
+    _, length = codecs.utf_8_decode(data[:bytes_max], "surrogateescape", len(data) <= bytes_max)
+    return data[:length]
 
 
 def _escape(character: str) -> str:

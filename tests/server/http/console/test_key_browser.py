@@ -119,6 +119,15 @@ def test_large_and_binary_data_is_cut_and_escaped() -> None:
     assert [(str(at), "e" * 1024 + "…") for at in range(16)] == bench.show(b"l")["elements"]
 
 
+def test_text_is_cut_between_characters() -> None:
+    """Half a character would look like binary data. It is shown only where the value really ends with one."""
+    bench, text = Browsing(shards=1), "漢" * 6000
+    bench.wire.pipeline([b"SET", b"k", text.encode() + b"\xe6"], [b"RPUSH", b"l", text.encode()])
+    first = bench.show(b"k")
+    assert text + r"\xe6" == first["value"] + bench.show(b"k", first["end"])["value"]
+    assert [("0", text[:341] + "…")] == bench.show(b"l")["elements"]
+
+
 def test_browsing_leaves_no_trace() -> None:
     """It counts no hit or miss, renews no sliding TTL, and does not save a key from eviction."""
     bench = Browsing(shards=1)
