@@ -205,15 +205,15 @@ def list_backups(location: str, output: str) -> None:
     \b
     raftcache backup list ./backups
     """
-    from raftcache.storage.backup.archive import BackupArchive
+    from raftcache.storage.backup.archive import ArchivePermissionError, BackupArchive
 
     documents, rows = [], []
     with _translate_archive_errors():
         for archive in BackupArchive.all_in(location):
             try:
                 manifest = archive.manifest()
-            except RaftCacheError as error:
-                note(error.message)
+            except (RaftCacheError, ArchivePermissionError) as error:
+                note(str(error))
                 documents.append({"name": archive.name, "state": "unreadable"})
                 rows.append([archive.name, "unreadable", *"------"])
                 continue

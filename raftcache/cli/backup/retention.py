@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.archive import ArchiveError, ArchivePermissionError, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest
 
 
@@ -40,8 +40,8 @@ class BackupSeries:
             if re.fullmatch(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z", archive.name):
                 try:
                     found.append((archive, archive.manifest()))
-                except (Corruption, UnsupportedVersion) as error:
-                    note(f"{error.message}; that backup is neither counted nor deleted")
+                except (Corruption, UnsupportedVersion, ArchivePermissionError) as error:
+                    note(f"{error}; that backup is neither counted nor deleted")
         own = [(archive, manifest) for archive, manifest in found if manifest.cluster == cluster]
         return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
 

@@ -14,6 +14,7 @@ Rules of this file:
 - Only their owner can read local files and folders.
 """
 
+import errno
 import fnmatch
 import os
 import secrets
@@ -24,6 +25,7 @@ from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
+from fsspec import AbstractFileSystem
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
@@ -50,6 +52,10 @@ class ArchiveError(OSError):
     """Raised when the directory or object store that holds a backup fails."""
 
 
+class ArchivePermissionError(ArchiveError):
+    """Raised when the operating system denies access to a backup's file, usually because another user owns it."""
+
+
 class BackupArchive:
     """One named backup in a directory or object store, which it saves and reads.
 
@@ -68,14 +74,17 @@ class BackupArchive:
 
     @staticmethod
     def all_in(location: str) -> list["BackupArchive"]:
-        """Returns the backups in `location`, sorted by name.
+        """Returns the backups in `location`, sorted by name. A folder that this user may not read counts as a backup,
+        because it may hold the newest one.
 
         If `location` is itself the folder of a backup, it returns that one.
         """
         with _as_archive_error(location):
             files, root = url_to_fs(location, use_listings_cache=False)
-            paths = files.ls(root, detail=False) if files.exists(root) else []
-            names = [Path(path).name for path in paths if files.exists(f"{path}/{MANIFEST}")]
+            paths = files.ls(root, detail=False) if _may_exist(files, root) else []
+            # Only root may read the lost+found of a volume.
+            paths = [path for path in paths if Path(path).name != "lost+found"]
+            names = [Path(path).name for path in paths if _may_exist(files, f"{path}/{MANIFEST}")]
             if not names and files.exists(f"{root}/{MANIFEST}"):
                 folder = os.path.realpath(root) if isinstance(files, LocalFileSystem) else location.rstrip("/")
                 return [BackupArchive(*os.path.split(folder))]
@@ -84,7 +93,7 @@ class BackupArchive:
     def exists(self) -> bool:
         """Returns whether this backup has a manifest, which is true as soon as a save has begun."""
         with _as_archive_error(self.url):
-            return bool(self._files.exists(f"{self._directory}/{MANIFEST}"))
+            return _exists(self._files, f"{self._directory}/{MANIFEST}")
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
@@ -266,6 +275,24 @@ class BackupArchive:
                 self._files.pipe_file(f"{self._directory}/{file}", data)
 
 
+def _exists(files: AbstractFileSystem, path: str) -> bool:
+    """Returns whether a store has `path`. Raises: `OSError` if that is unknown, which fsspec hides for a local path."""
+    if not isinstance(files, LocalFileSystem):
+        return bool(files.exists(path))
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.stat(path)
+        return True
+    return False
+
+
+def _may_exist(files: AbstractFileSystem, path: str) -> bool:
+    """Returns whether a store has `path`, or does not let this user find out."""
+    try:
+        return _exists(files, path)
+    except PermissionError:
+        return True
+
+
 def _data_files(names: Collection[str]) -> list[str]:
     """Returns those file names that a backup uses for its keys and its users, including half-written files."""
     return fnmatch.filter(names, "shard-*.part*") + fnmatch.filter(names, "auth-*.json*")
@@ -310,4 +337,5 @@ def _as_archive_error(url: str) -> Iterator[None]:
     except RaftCacheError:
         raise
     except Exception as error:  # noqa: BLE001, RUF100 - the library of each store has exceptions of its own
-        raise ArchiveError(hide_passwords(f"{url}: {error}")) from error
+        kind = ArchivePermissionError if getattr(error, "errno", None) == errno.EACCES else ArchiveError
+        raise kind(hide_passwords(f"{url}: {error}")) from error

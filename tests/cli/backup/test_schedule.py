@@ -1,5 +1,8 @@
 """The schedule and the retention of backups, with real archives, a made-up clock and no cluster."""
 
+import builtins
+import errno
+import os
 from collections.abc import Callable
 from contextlib import nullcontext
 from itertools import islice
@@ -235,3 +238,31 @@ def test_a_backup_from_the_future_is_not_taken_for_the_newest(nightly: Scheduled
     refused = run("backup", "verify", str(nightly.location))
     assert ExitCode.USAGE == refused.exit_code
     assert "dated in the future" in refused.stderr
+
+
+def test_a_backup_of_another_user_is_not_passed_over(
+    nightly: ScheduledCluster, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older backup is not taken for the newest. The schedule goes on, and a volume's lost+found is no backup."""
+    nightly.run(2)
+    location, (older, newest) = str(nightly.location), sorted(nightly.location.iterdir())
+    (nightly.location / "lost+found").mkdir()
+
+    def denying(function: Callable[..., object]) -> Callable[..., object]:
+        def call(path: object, *arguments: object, **options: object) -> object:
+            if Path(str(path)).parent.name in (newest.name, "lost+found"):
+                raise PermissionError(errno.EACCES, "Permission denied")
+            return function(path, *arguments, **options)
+
+        return call
+
+    # File modes would not stop a test that runs as root.
+    monkeypatch.setattr(os, "stat", denying(os.stat))
+    monkeypatch.setattr(builtins, "open", denying(open))
+    rows = run("backup", "list", location).stdout.splitlines()[1:]
+    assert ["complete", "unreadable"] == [row.split()[1] for row in rows]
+    for name in ([], [newest.name]):
+        assert "Permission denied" in run("backup", "verify", location, *name).stderr
+    assert ExitCode.OK == run("backup", "verify", location, older.name).exit_code
+    nightly.now_ms += 24 * HOUR
+    assert nightly.scheduler.back_up()[1].complete
