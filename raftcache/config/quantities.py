@@ -22,6 +22,11 @@ _SIZES: Mapping[str, int] = {
     "mib": MIB,
     "gib": GIB,
     "tib": TIB,
+    # Kubernetes writes sizes like this, and so do the users of the Helm chart.
+    "ki": KIB,
+    "mi": MIB,
+    "gi": GIB,
+    "ti": TIB,
     "kb": 1000,
     "mb": 1000**2,
     "gb": 1000**3,

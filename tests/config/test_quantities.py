@@ -14,6 +14,7 @@ from raftcache.config.quantities import GIB, KIB, MIB, format_duration, format_s
         ("17", 17),
         ("17B", 17),
         ("4KiB", 4 * KIB),
+        ("4Gi", 4 * KIB**3),
         ("1.5 MiB", 3 * MIB // 2),
         ("1gib", GIB),
         ("2MB", 2_000_000),
