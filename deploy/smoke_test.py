@@ -6,8 +6,10 @@ extras `server`, `lua` and `redis`, and no other file of the project, so it also
 
 import argparse
 import json
+import logging
 import os
 import subprocess
+import sys
 import sysconfig
 import urllib.request
 from collections.abc import Iterator
@@ -18,6 +20,8 @@ from tempfile import TemporaryDirectory
 import redis
 
 import raftcache
+
+log = logging.getLogger("smoke test")
 
 TIMEOUT_SECONDS = 60.0
 """The timeout of each request. It is long, because build machines are busy."""
@@ -40,7 +44,7 @@ def main() -> None:
         assert b"<html" in fetch(f"http://{first['admin']}/")
         with redis.Redis.from_url(f"redis://{third['redis']}", socket_timeout=TIMEOUT_SECONDS) as connection:
             assert 1 == connection.eval("return redis.call('INCR', KEYS[1])", 1, "visits")
-    print(f"smoke test: the {build} build in {Path(raftcache.__file__).parent} serves gRPC, Redis and the console")
+    log.info("the %s build in %s serves gRPC, Redis and the console", build, Path(raftcache.__file__).parent)
 
 
 @contextmanager
@@ -68,4 +72,5 @@ def fetch(url: str) -> bytes:
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(name)s: %(message)s", stream=sys.stdout)
     main()

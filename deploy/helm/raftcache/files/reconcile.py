@@ -14,6 +14,7 @@ Rules of this file:
 """
 
 import json
+import logging
 import os
 import signal
 import socket
@@ -25,6 +26,8 @@ from contextlib import suppress
 from typing import Any
 
 Document = dict[str, Any]
+
+log = logging.getLogger(__name__)
 
 PASSWORDS = "/run/raftcache/passwords"
 """The directory that has a file with the password of each user."""
@@ -56,7 +59,7 @@ def raftcache(*words: str) -> Document:
         raise (NotReadyError if done.returncode in RETRY_EXIT_CODES else StepError)(done.stderr.strip())
     document: Document = json.loads(done.stdout)
     if "description" in document:
-        print(document["description"])
+        log.info(document["description"])
     return document
 
 
@@ -124,7 +127,7 @@ def join(values: Document) -> None:
             try:
                 raftcache("node", "join", f"{pod}:7401")
             except StepError as error:
-                print(error)
+                log.warning(error)
     # The first pod joins last, so a cluster without it may be one whose creation was interrupted.
     if not any(node["alive"] for node in pods.get(wanted[0], [])):
         create_cluster(wanted, for_restore=values["restore"])
@@ -253,14 +256,15 @@ def main(name: str, *arguments: str) -> None:
             step(json.loads(os.environ.get("VALUES", "{}")), *arguments)
             return
         except NotReadyError as error:
-            print(f"waiting: {error}")
+            log.info("waiting: %s", error)
         except StepError as error:
-            print(error, file=sys.stderr)
+            log.error(error)
             sys.exit(REFUSED_EXIT_CODE)
         time.sleep(RETRY_SECONDS)
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(message)s")
     # The first process of a container ignores a signal for which it has no handler.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     main(*sys.argv[1:])
