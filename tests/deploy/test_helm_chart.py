@@ -150,6 +150,7 @@ def test_nothing_is_random_with_existing_secrets() -> None:
     ("values", "named"),
     [
         ({"replicas": 5}, "replicas"),
+        ({"fullnameOverride": "a.b"}, "fullnameOverride"),
         ({"replicaCount": 0}, "replicaCount"),
         ({"backup": {"every": "24"}}, "every"),
         ({"backup": {"restore": {"enabled": True}}}, "needs backup.enabled"),
@@ -161,3 +162,12 @@ def test_wrong_values_are_refused(values: dict[str, Any], named: str) -> None:
     """A mistake is named before anything is installed."""
     with pytest.raises(ValueError, match=named):
         render(values)
+
+
+@pytest.mark.deploy
+def test_every_release_gets_valid_names_of_its_own() -> None:
+    """Helm allows release names that no Service may have, and long names may differ only at their end."""
+    releases = ["x" * 45 + "-blue", "x" * 45 + "-green", "shop.v2", "shop-v2", "1234-preview"]
+    names = {each["metadata"]["name"] for name in releases for each in of_kind(render(EVERYTHING, name), "Service")}
+    assert 2 * len(releases) == len(names)
+    assert [] == [name for name in names if not re.fullmatch("[a-z][a-z0-9-]{0,61}[a-z0-9]", name)]

@@ -9,6 +9,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 # The first part of the name of every object. The default is RELEASE-raftcache, or RELEASE if that contains "raftcache".
+# A default that is longer than 45 characters, or no valid name of a Service, is adapted and gets a hash.
 fullnameOverride: ""
 clusterDomain: cluster.local
 

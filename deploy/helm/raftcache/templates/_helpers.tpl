@@ -1,7 +1,14 @@
-{{/* The first part of every object's name. It leaves room for the longest suffix within 63 characters. */}}
+{{/*
+The first part of every object's name. It is a valid name of a Service, and leaves room for the longest suffix within
+63 characters. A name that must be changed for that gets a hash, so that two releases never share their volumes.
+*/}}
 {{- define "raftcache.name" -}}
 {{- $name := contains "raftcache" .Release.Name | ternary .Release.Name (print .Release.Name "-raftcache") -}}
-{{ .Values.fullnameOverride | default $name | trunc 45 | trimSuffix "-" }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" $name) -}}
+{{- $stem := regexReplaceAll "^[0-9]" $name "r${0}" | replace "." "-" | trunc 38 | trimSuffix "-" -}}
+{{- $name = print $stem "-" (sha256sum .Release.Name | trunc 6) -}}
+{{- end -}}
+{{ .Values.fullnameOverride | default $name }}
 {{- end }}
 
 {{/* The DNS name of the Service for clients. */}}
