@@ -59,6 +59,10 @@ def of_kind(objects: list[Manifest], *kinds: str) -> list[Manifest]:
     return [each for each in objects if each["kind"] in kinds]
 
 
+def pod_templates(objects: list[Manifest], *kinds: str) -> list[Manifest]:
+    return [each["spec"]["template"] for each in of_kind(objects, *kinds)]
+
+
 def test_the_chart_and_its_guide_have_the_version_of_the_release() -> None:
     """That version is the default tag of the image."""
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
@@ -171,3 +175,23 @@ def test_every_release_gets_valid_names_of_its_own() -> None:
     names = {each["metadata"]["name"] for name in releases for each in of_kind(render(EVERYTHING, name), "Service")}
     assert 2 * len(releases) == len(names)
     assert [] == [name for name in names if not re.fullmatch("[a-z][a-z0-9-]{0,61}[a-z0-9]", name)]
+
+
+@pytest.mark.deploy
+def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
+    """YAML reads `off` as a boolean and an empty section as null, and Helm prints a large number with an exponent."""
+    values = yaml.safe_load("""
+        settings: {console: {key_browser: off}, limits: {value_bytes_max: 2097152}}
+        backup: {enabled: true, keep: 1000000}
+        tls: {existingSecret: "2027"}
+        namespaces:
+        podLabels:
+    """)
+    objects = render(values)
+    server, backup, job = (pod_templates(objects, kind)[0]["spec"] for kind in ("StatefulSet", "Deployment", "Job"))
+    assert ["--set=console.key_browser=off", "--set=limits.value_bytes_max=2097152"] == server["containers"][0]["args"][
+        -2:
+    ]
+    assert "2027" == server["volumes"][0]["secret"]["secretName"]
+    assert "--keep=1000000" in backup["containers"][0]["args"]
+    assert {} == json.loads(job["containers"][0]["env"][-1]["value"])["namespaces"]

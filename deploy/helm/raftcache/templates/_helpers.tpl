@@ -60,7 +60,7 @@ labels:
 
 {{/* The labels of a component's pods. It takes (list $ COMPONENT). */}}
 {{- define "raftcache.podLabels" -}}
-{{ merge (include "raftcache.selector" . | fromYaml) (first .).Values.podLabels | toYaml }}
+{{ merge (include "raftcache.selector" . | fromYaml) ((first .).Values.podLabels | default dict) | toYaml }}
 {{- end }}
 
 {{/* The fields that all pods share. */}}
@@ -126,12 +126,12 @@ projected:
     - configMap:
         name: {{ include "raftcache.name" $ }}{{ index . 1 }}
     - secret:
-        name: {{ include "raftcache.tlsSecret" $ }}
+        name: {{ include "raftcache.tlsSecret" $ | quote }}
         optional: {{ $optional }}
         items: [{key: ca.crt, path: ca.crt}]
     {{- range last . }}
     - secret:
-        name: {{ include "raftcache.userSecret" (list $ .) }}
+        name: {{ include "raftcache.userSecret" (list $ .) | quote }}
         optional: {{ $optional }}
         items: [{key: password, path: passwords/{{ . }}}]
     {{- end }}

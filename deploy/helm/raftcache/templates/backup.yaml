@@ -68,7 +68,7 @@ spec:
           args:
             - {{ $location }}
             - --every={{ $backup.every }}
-            - --keep={{ $backup.keep }}
+            - --keep={{ int $backup.keep }}
             {{- with $backup.at }}
             - --at={{ . }}
             {{- end }}
@@ -82,7 +82,7 @@ spec:
         {{- if not $backup.s3.url }}
         - name: backups
           persistentVolumeClaim:
-            claimName: {{ $backup.persistence.existingClaim | default (print (include "raftcache.name" .) "-backup") }}
+            claimName: {{ $backup.persistence.existingClaim | default (print (include "raftcache.name" .) "-backup") | quote }}
         {{- end }}
 {{- if not (or $backup.s3.url $backup.persistence.existingClaim) }}
 ---

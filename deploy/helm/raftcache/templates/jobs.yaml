@@ -2,7 +2,11 @@
 {{- define "raftcache.job" -}}
 {{- $ := first . -}}
 {{- $step := index . 1 -}}
-{{- $values := pick $.Values "replicaCount" "processes" "clusterSettings" "namespaces" "roles" -}}
+{{- $values := pick $.Values "replicaCount" "processes" -}}
+{{- /* Helm removes a value that is left empty. */ -}}
+{{- range list "clusterSettings" "namespaces" "roles" -}}
+{{- $_ := set $values . (get $.Values . | default dict) -}}
+{{- end -}}
 {{- $_ := set $values "name" (include "raftcache.name" $) -}}
 {{- $_ = set $values "domain" (include "raftcache.podDomain" $) -}}
 {{- $_ = set $values "users" (include "raftcache.users" $ | fromJson) -}}

@@ -23,14 +23,14 @@ spec:
         # A pod keeps its name when it restarts, but not its address.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
       basicAuth:
-        username: {name: {{ $secret }}, key: username}
-        password: {name: {{ $secret }}, key: password}
+        username: {name: {{ $secret | quote }}, key: username}
+        password: {name: {{ $secret | quote }}, key: password}
       {{- if .Values.tls.enabled }}
       scheme: https
       tlsConfig:
         serverName: {{ include "raftcache.host" . }}
         ca:
-          secret: {name: {{ include "raftcache.tlsSecret" . }}, key: ca.crt}
+          secret: {name: {{ include "raftcache.tlsSecret" . | quote }}, key: ca.crt}
       {{- end }}
 {{- end }}
 

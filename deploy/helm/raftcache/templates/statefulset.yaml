@@ -80,6 +80,8 @@ spec:
             {{- end }}
             {{- range $section, $settings := .Values.settings }}
             {{- range $name, $value := $settings }}
+            {{- /* YAML reads `on` and `off` as booleans. */}}
+            {{- if kindIs "bool" $value }}{{ $value = ternary "on" "off" $value }}{{ end }}
             - {{ kindIs "string" $value | ternary $value (toJson $value) | printf "--set=%s.%s=%s" $section $name | quote }}
             {{- end }}
             {{- end }}
@@ -134,11 +136,11 @@ spec:
       volumes:
         - name: tls
           secret:
-            secretName: {{ include "raftcache.tlsSecret" . }}
+            secretName: {{ include "raftcache.tlsSecret" . | quote }}
             defaultMode: 0440
         - name: bootstrap
           secret:
-            secretName: {{ include "raftcache.userSecret" (list . "helm") }}
+            secretName: {{ include "raftcache.userSecret" (list . "helm") | quote }}
             defaultMode: 0440
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
