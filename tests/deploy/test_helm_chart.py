@@ -21,7 +21,15 @@ from tests.framework.deployments.sandbox import PATH, require
 CHART = DEPLOY / "helm/raftcache"
 EVERYTHING = yaml.safe_load("""
     tls: {issuerRef: {kind: ClusterIssuer, name: internal}, extraNames: [cache.example.com]}
-    backup: {enabled: true, at: "03:00", serviceAccountName: backups, restore: {enabled: true, name: "1"}}
+    backup:
+      enabled: true
+      at: "03:00"
+      serviceAccountName: backups
+      restore: {enabled: true, name: "1"}
+      s3: {caSecret: store}
+      podAnnotations: {a: b}
+      extraEnv: [{name: A, value: b}]
+    jobs: {podAnnotations: {a: b}}
     metrics:
       serviceMonitor: {enabled: true, labels: {release: prometheus}}
       prometheusRule: {enabled: true, labels: {release: prometheus}, runbookBaseUrl: "https://example.com/"}
@@ -195,3 +203,29 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
     assert "2027" == server["volumes"][0]["secret"]["secretName"]
     assert "--keep=1000000" in backup["containers"][0]["args"]
     assert {} == json.loads(job["containers"][0]["env"][-1]["value"])["namespaces"]
+
+
+@pytest.mark.deploy
+@pytest.mark.parametrize("rate", ["", None, 0, 50_000_000, "50MiB"])
+def test_the_rate_reaches_the_backup_schedule(rate: str | int | None) -> None:
+    """A rate of 0 lifts the limit, and an empty one leaves the default."""
+    (pod,) = pod_templates(render({"backup": {"enabled": True, "rate": rate}}), "Deployment")
+    assert ([] if rate in ("", None) else [f"--rate={rate}"]) == pod["spec"]["containers"][0]["args"][3:]
+
+
+@pytest.mark.deploy
+def test_backup_and_restore_trust_the_authority_of_the_store() -> None:
+    """Both containers have its certificate where the AWS SDK looks for it, and the further variables."""
+    (pod,) = pod_templates(render(EVERYTHING), "Deployment")
+    (volume,) = [each for each in pod["spec"]["volumes"] if each.get("secret", {}).get("secretName") == "store"]
+    for container in pod["spec"]["initContainers"] + pod["spec"]["containers"]:
+        variables = {each["name"]: each["value"] for each in container["env"]}
+        (folder,) = [each["mountPath"] for each in container["volumeMounts"] if each["name"] == volume["name"]]
+        assert (f"{folder}/ca.crt", "b") == (variables["AWS_CA_BUNDLE"], variables["A"])
+
+
+@pytest.mark.deploy
+def test_every_pod_can_be_annotated() -> None:
+    """That is how a service mesh is told to leave a Job alone."""
+    pods = pod_templates(render(EVERYTHING), "StatefulSet", "Deployment", "Job")
+    assert ["b"] * 5 == [pod["metadata"]["annotations"]["a"] for pod in pods]

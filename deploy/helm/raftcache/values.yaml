@@ -92,6 +92,8 @@ backup:
   at: ""
   # The number of backups to keep.
   keep: 7
+  # The uncompressed bytes that are saved per second, as in 50MiB, or 0 for no limit. The default is 6MiB for each node.
+  rate: ""
   s3:
     # As in s3://bucket/folder. Without it, backups go to a volume.
     url: ""
@@ -100,6 +102,8 @@ backup:
     region: ""
     # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     existingSecret: ""
+    # A Secret with ca.crt, if the store's certificate is from an authority of your own.
+    caSecret: ""
   # A ServiceAccount that has access to the bucket, in place of that Secret.
   serviceAccountName: ""
   persistence:
@@ -114,9 +118,14 @@ backup:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}
+  podAnnotations: {}
+  # Further variables, such as options of the AWS SDK.
+  extraEnv: []
 
 # The Jobs that create and configure the cluster.
 jobs:
+  # A Job never ends while a service mesh's proxy runs in its pod. To leave that out: {linkerd.io/inject: disabled}.
+  podAnnotations: {}
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 256Mi}

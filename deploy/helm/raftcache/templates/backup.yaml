@@ -11,6 +11,12 @@ env:
   {{- with $s3.region }}
   - {name: AWS_DEFAULT_REGION, value: {{ quote . }}}
   {{- end }}
+  {{- if $s3.caSecret }}
+  - {name: AWS_CA_BUNDLE, value: /run/s3/ca.crt}
+  {{- end }}
+  {{- with $.Values.backup.extraEnv }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- with $s3.existingSecret }}
 envFrom:
   - secretRef: {name: {{ quote . }}}
@@ -19,6 +25,9 @@ resources: {{- toYaml $.Values.backup.resources | nindent 2 }}
 volumeMounts:
   - {name: user-{{ last . }}, mountPath: /run/raftcache}
   - {name: tmp, mountPath: /tmp}
+  {{- if $s3.caSecret }}
+  - {name: s3-ca, mountPath: /run/s3}
+  {{- end }}
   {{- if not $s3.url }}
   - {name: backups, mountPath: /backups}
   {{- end }}
@@ -45,6 +54,9 @@ spec:
       labels: {{- include "raftcache.podLabels" (list . "backup") | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: backup
+        {{- with $backup.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
       {{- include "raftcache.pod" . | nindent 6 }}
       {{- with $backup.serviceAccountName }}
@@ -69,6 +81,10 @@ spec:
             - {{ $location }}
             - --every={{ $backup.every }}
             - --keep={{ int $backup.keep }}
+            {{- /* As text, a rate of 0 differs from none. */}}
+            {{- with get $backup "rate" | toJson | trimAll `"` }}
+            - --rate={{ . }}
+            {{- end }}
             {{- with $backup.at }}
             - --at={{ . }}
             {{- end }}
@@ -79,6 +95,12 @@ spec:
           {{- include "raftcache.clientVolume" (list $ "-reconcile" (list .)) | nindent 10 }}
         {{- end }}
         - {name: tmp, emptyDir: {}}
+        {{- with $backup.s3.caSecret }}
+        - name: s3-ca
+          secret:
+            secretName: {{ quote . }}
+            items: [{key: ca.crt, path: ca.crt}]
+        {{- end }}
         {{- if not $backup.s3.url }}
         - name: backups
           persistentVolumeClaim:

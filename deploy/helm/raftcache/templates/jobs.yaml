@@ -20,6 +20,9 @@ podFailurePolicy:
 template:
   metadata:
     labels: {{- include "raftcache.podLabels" (list $ $step) | nindent 6 }}
+    {{- with $.Values.jobs.podAnnotations }}
+    annotations: {{- toYaml . | nindent 6 }}
+    {{- end }}
   spec:
     {{- include "raftcache.pod" $ | nindent 4 }}
     restartPolicy: Never
