@@ -193,6 +193,7 @@ def rules() -> str:
 
 def _rule(alert: Alert) -> str:
     condition = "\n          ".join(textwrap.wrap(alert.condition, 110))
+    topic = alert.page.partition(".md")[0]
     return f"""\
       - alert: Raftcache{alert.name}
         expr: >-
@@ -202,5 +203,6 @@ def _rule(alert: Alert) -> str:
           severity: {alert.severity}
         annotations:
           summary: "{alert.summary}"
-          runbook_url: docs/operating/{alert.page}
+          description: "`raftcache help {topic}` says what to do."
+          runbook_path: docs/operating/{alert.page.replace(".md", ".html")}
 """

@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from deploy.monitoring.alerts import ALERTS
+from raftcache.cli.help.topics import find_topics
 from raftcache.cli.server.serve import FLAGS
 from raftcache.config import load
 from raftcache.server.supervisor import STOP_SECONDS
@@ -229,3 +230,19 @@ def test_every_pod_can_be_annotated() -> None:
     """That is how a service mesh is told to leave a Job alone."""
     pods = pod_templates(render(EVERYTHING), "StatefulSet", "Deployment", "Job")
     assert ["b"] * 5 == [pod["metadata"]["annotations"]["a"] for pod in pods]
+
+
+def test_every_alert_names_a_help_topic_and_has_no_relative_link() -> None:
+    """Grafana and pagers show a runbook_url as a link, which leads nowhere without a host."""
+    topics = find_topics()
+    for rule in yaml.safe_load((CHART / "files/alerts.yaml").read_text())["groups"][0]["rules"]:
+        assert re.findall("`raftcache help (.*)`", rule["annotations"]["description"])[0] in topics
+        assert "runbook_url" not in rule["annotations"]
+
+
+@pytest.mark.deploy
+def test_alerts_link_to_the_documentation_site() -> None:
+    """The site has each page at its path in the repository, as HTML."""
+    (rules,) = of_kind(render(EVERYTHING), "PrometheusRule")
+    links = [rule["annotations"]["runbook_url"] for rule in rules["spec"]["groups"][0]["rules"]]
+    assert "https://example.com/docs/operating/troubleshooting.html#memory-is-full" in links

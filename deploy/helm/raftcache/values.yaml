@@ -82,7 +82,7 @@ metrics:
   prometheusRule:
     enabled: false
     labels: {}
-    # The address of your copy of the repository, which turns each alert's runbook path into a link.
+    # The address at which you serve the documentation site (`make site`). With it, each alert has a runbook_url.
     runbookBaseUrl: ""
 
 backup:

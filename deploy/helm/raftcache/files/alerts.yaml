@@ -12,7 +12,8 @@ groups:
           severity: critical
         annotations:
           summary: "Shards have no leader and serve no requests."
-          runbook_url: docs/operating/quorum-lost.md
+          description: "`raftcache help quorum-lost` says what to do."
+          runbook_path: docs/operating/quorum-lost.html
       - alert: RaftcacheRequestsFail
         expr: >-
           sum without (method, code)
@@ -23,7 +24,8 @@ groups:
           severity: critical
         annotations:
           summary: "More than 5 % of the calls fail."
-          runbook_url: docs/operating/troubleshooting.md
+          description: "`raftcache help troubleshooting` says what to do."
+          runbook_path: docs/operating/troubleshooting.html
       - alert: RaftcacheDiskFull
         expr: >-
           raftcache_node_disk_full > 0
@@ -32,7 +34,8 @@ groups:
           severity: critical
         annotations:
           summary: "The disk is full, and the node refuses writes."
-          runbook_url: docs/operating/disk-full.md
+          description: "`raftcache help disk-full` says what to do."
+          runbook_path: docs/operating/disk-full.html
       - alert: RaftcacheMemoryFull
         expr: >-
           raftcache_node_memory_full > 0
@@ -41,7 +44,8 @@ groups:
           severity: critical
         annotations:
           summary: "The memory is full, and the node refuses writes."
-          runbook_url: docs/operating/troubleshooting.md#memory-is-full
+          description: "`raftcache help troubleshooting` says what to do."
+          runbook_path: docs/operating/troubleshooting.html#memory-is-full
       - alert: RaftcacheShardFull
         expr: >-
           raftcache_node_replicas_full > 0
@@ -50,7 +54,8 @@ groups:
           severity: critical
         annotations:
           summary: "A shard is full and refuses writes."
-          runbook_url: docs/operating/troubleshooting.md#a-shard-is-full
+          description: "`raftcache help troubleshooting` says what to do."
+          runbook_path: docs/operating/troubleshooting.html#a-shard-is-full
       - alert: RaftcacheReplicaBroken
         expr: >-
           raftcache_node_replicas_stopped + raftcache_node_replicas_log_incomplete > 0
@@ -59,7 +64,8 @@ groups:
           severity: critical
         annotations:
           summary: "A replica has stopped, or still lacks log entries that damage destroyed."
-          runbook_url: docs/operating/corruption.md
+          description: "`raftcache help corruption` says what to do."
+          runbook_path: docs/operating/corruption.html
       - alert: RaftcacheReplicaWithoutState
         expr: >-
           raftcache_node_replicas_verifying + raftcache_node_replicas_state_lost > 0
@@ -68,7 +74,8 @@ groups:
           severity: warning
         annotations:
           summary: "A replica is still verifying its state, or still waits for a snapshot."
-          runbook_url: docs/operating/corruption.md#a-replica-has-no-state
+          description: "`raftcache help corruption` says what to do."
+          runbook_path: docs/operating/corruption.html#a-replica-has-no-state
       - alert: RaftcacheNodeDown
         expr: >-
           up{job=~".*raftcache.*"} == 0
@@ -77,7 +84,8 @@ groups:
           severity: warning
         annotations:
           summary: "Prometheus cannot reach the node."
-          runbook_url: docs/operating/node-lost.md
+          description: "`raftcache help node-lost` says what to do."
+          runbook_path: docs/operating/node-lost.html
       - alert: RaftcachePeerUnreachable
         expr: >-
           count without (peer) (raftcache_peer_connected == 0 and rate(raftcache_peer_send_failures_total[5m]) > 0)
@@ -86,7 +94,8 @@ groups:
           severity: warning
         annotations:
           summary: "The node cannot deliver its messages to another node."
-          runbook_url: docs/operating/node-lost.md
+          description: "`raftcache help node-lost` says what to do."
+          runbook_path: docs/operating/node-lost.html
       - alert: RaftcacheUnderReplicated
         expr: >-
           max by (job) (raftcache_cluster_shards_under_replicated) > 0
@@ -95,7 +104,8 @@ groups:
           severity: warning
         annotations:
           summary: "Shards have fewer reachable replicas than the cluster's replica count."
-          runbook_url: docs/operating/replica-count.md#shards-have-too-few-replicas
+          description: "`raftcache help replica-count` says what to do."
+          runbook_path: docs/operating/replica-count.html#shards-have-too-few-replicas
       - alert: RaftcacheDiskFillsUp
         expr: >-
           predict_linear(raftcache_node_disk_free_bytes[1h], 4 * 3600) < 0
@@ -104,7 +114,8 @@ groups:
           severity: warning
         annotations:
           summary: "At the pace of the last hour, the disk is full within four hours."
-          runbook_url: docs/operating/disk-full.md
+          description: "`raftcache help disk-full` says what to do."
+          runbook_path: docs/operating/disk-full.html
       - alert: RaftcacheDiskSlow
         expr: >-
           histogram_quantile(0.99, rate(raftcache_wal_fsync_duration_seconds_bucket[5m])) > 0.1
@@ -113,7 +124,8 @@ groups:
           severity: warning
         annotations:
           summary: "The p99 of fsync is above 100 ms."
-          runbook_url: docs/operating/slow-disk.md
+          description: "`raftcache help slow-disk` says what to do."
+          runbook_path: docs/operating/slow-disk.html
       - alert: RaftcacheLoopLags
         expr: >-
           histogram_quantile(0.99, rate(raftcache_eventloop_lag_seconds_bucket[5m])) > 0.05
@@ -122,7 +134,8 @@ groups:
           severity: warning
         annotations:
           summary: "The node lacks CPU time: the p99 of its event loop's lag is above 50 ms."
-          runbook_url: docs/operating/hot-shard.md
+          description: "`raftcache help hot-shard` says what to do."
+          runbook_path: docs/operating/hot-shard.html
       - alert: RaftcacheOverloaded
         expr: >-
           rate(raftcache_rpc_overloaded_total[5m]) > 0
@@ -131,7 +144,8 @@ groups:
           severity: warning
         annotations:
           summary: "The node refuses requests because too many are in flight."
-          runbook_url: docs/operating/troubleshooting.md#too-much-load
+          description: "`raftcache help troubleshooting` says what to do."
+          runbook_path: docs/operating/troubleshooting.html#too-much-load
       - alert: RaftcacheLeadersFlap
         expr: >-
           sum without (event) (increase(raftcache_events_total{event=~"leader_changed"}[10m])) > 6 * sum without (role)
@@ -141,7 +155,8 @@ groups:
           severity: warning
         annotations:
           summary: "The average shard keeps changing its leader."
-          runbook_url: docs/operating/slow-disk.md
+          description: "`raftcache help slow-disk` says what to do."
+          runbook_path: docs/operating/slow-disk.html
       - alert: RaftcacheDamageFound
         expr: >-
           sum without (event) (increase(raftcache_events_total{event=~"damage_found|log_damaged|replicas_differ"}[1h]) >
@@ -152,7 +167,8 @@ groups:
           severity: warning
         annotations:
           summary: "The node has found damaged or differing data in the last hour."
-          runbook_url: docs/operating/corruption.md
+          description: "`raftcache help corruption` says what to do."
+          runbook_path: docs/operating/corruption.html
       - alert: RaftcacheCertificateExpires
         expr: >-
           min without (port) (raftcache_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
@@ -161,7 +177,8 @@ groups:
           severity: warning
         annotations:
           summary: "A certificate expires within 14 days."
-          runbook_url: docs/operating/certificates.md
+          description: "`raftcache help certificates` says what to do."
+          runbook_path: docs/operating/certificates.html
       - alert: RaftcacheBackupOverdue
         expr: >-
           (max by (job) (raftcache_backup_deadline_timestamp_seconds) > 0) < time()
@@ -170,7 +187,8 @@ groups:
           severity: warning
         annotations:
           summary: "The last good backup is too old for its schedule."
-          runbook_url: docs/operating/backup.md
+          description: "`raftcache help backup` says what to do."
+          runbook_path: docs/operating/backup.html
       - alert: RaftcacheChangeStuck
         expr: >-
           max by (job) (raftcache_jobs_stalled) > 0
@@ -179,4 +197,5 @@ groups:
           severity: warning
         annotations:
           summary: "A change of the cluster makes no progress."
-          runbook_url: docs/operating/stuck-change.md
+          description: "`raftcache help stuck-change` says what to do."
+          runbook_path: docs/operating/stuck-change.html

@@ -45,7 +45,7 @@ spec:
 {{- $expr := regexReplaceAll `\b(raftcache_\w+|process_\w+|up)\b` .expr (printf `${1}{job=%q}` $job) }}
 {{- $_ := set . "expr" (replace "}{" "," $expr) }}
 {{- if $rule.runbookBaseUrl }}
-{{- $_ = set .annotations "runbook_url" (print (trimSuffix "/" $rule.runbookBaseUrl) "/" .annotations.runbook_url) }}
+{{- $_ = set .annotations "runbook_url" (print (trimSuffix "/" $rule.runbookBaseUrl) "/" .annotations.runbook_path) }}
 {{- end }}
 {{- end }}
 {{- end }}
