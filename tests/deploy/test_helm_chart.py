@@ -55,7 +55,8 @@ Manifest = dict[str, Any]
 def render(values: dict[str, Any], release: str = "shop") -> list[Manifest]:
     """Returns the objects of a release in the namespace `prod`. Raises: `ValueError` if Helm refuses the values."""
     require("helm")
-    command = ["helm", "template", release, CHART, "--namespace=prod", "--set=image.repository=image", "--values=-"]
+    command = ["helm", "template", release, CHART, "--namespace=prod", "--values=-"]
+    values = {"image": {"repository": "registry.example.com:5000/raftcache"}} | values
     done = subprocess.run(
         command, input=json.dumps(values), env={"PATH": PATH}, capture_output=True, text=True, check=False
     )
@@ -164,6 +165,7 @@ def test_nothing_is_random_with_existing_secrets() -> None:
     [
         ({"replicas": 5}, "replicas"),
         ({"fullnameOverride": "a.b"}, "fullnameOverride"),
+        ({"image": {"repository": "registry.example.com/raftcache:1"}}, "image.tag"),
         ({"replicaCount": 0}, "replicaCount"),
         ({"backup": {"every": "24"}}, "every"),
         ({"backup": {"restore": {"enabled": True}}}, "needs backup.enabled"),
