@@ -3,6 +3,7 @@
 import importlib
 import json
 import re
+import runpy
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -248,3 +249,17 @@ def test_alerts_link_to_the_documentation_site() -> None:
     (rules,) = of_kind(render(EVERYTHING), "PrometheusRule")
     links = [rule["annotations"]["runbook_url"] for rule in rules["spec"]["groups"][0]["rules"]]
     assert "https://example.com/docs/operating/troubleshooting.html#memory-is-full" in links
+
+
+def test_a_waiting_step_logs_its_reason_only_when_it_changes(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A line for every attempt would hide the rest of the pod's log."""
+    main = runpy.run_path(str(CHART / "files/reconcile.py"))["main"]
+    results = [subprocess.CompletedProcess("", 4, "", reason) for reason in ("no pod", "no pod", "no user", "no user")]
+    results += [subprocess.CompletedProcess("", 0, '{"nodes": [], "jobs": []}')] * 2
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: results.pop(0))
+    monkeypatch.setitem(main.__globals__, "RETRY_SECONDS", 0)
+    with caplog.at_level("INFO"):
+        main("restore")
+    assert ["waiting: no pod", "waiting: no user"] == caplog.messages

@@ -251,12 +251,15 @@ def apply_users(wanted: dict[str, Document]) -> None:
 def main(name: str, *arguments: str) -> None:
     """Runs the step `name` until it succeeds or the cluster refuses it."""
     step = {each.__name__: each for each in (shrink, join, restore, configure, schedule)}[name]
+    logged_reason = None
     while True:
         try:
             step(json.loads(os.environ.get("VALUES", "{}")), *arguments)
             return
         except NotReadyError as error:
-            log.info("waiting: %s", error)
+            if str(error) != logged_reason:
+                logged_reason = str(error)
+                log.info("waiting: %s", error)
         except StepError as error:
             log.error(error)
             sys.exit(REFUSED_EXIT_CODE)
