@@ -131,7 +131,9 @@ def _settings_files(folder: Path, cgroup: str) -> dict[str, str]:
     addresses = {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}
     bridge = {"type": "bridge", "bridge": "cni0", "isGateway": True, "hairpinMode": True, "ipam": addresses}
     return {
-        "../resolv.conf": f"nameserver {ADDRESS}\nsearch default.svc.cluster.local cluster.local\noptions ndots:5\n",
+        "../resolv.conf": (
+            f"nameserver {ADDRESS}\nsearch default.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n"
+        ),
         "tokens.csv": f"{token},admin,1,system:masters\n",
         "pods.conflist": json.dumps({"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}),
         "kubeconfig": f"""
