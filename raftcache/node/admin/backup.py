@@ -301,8 +301,8 @@ class BackupAdmin:
                 keys = counts.results[0]
                 if not isinstance(keys, IncrementResult) or keys.value:
                     raise PreconditionFailed(
-                        f"this cluster holds {what}; nothing was changed. If clients came too early, stop them and delete "
-                        f"what they wrote. {_NEW_CLUSTER_ADVICE}"
+                        f"this cluster holds {what}; nothing was changed. {_NEW_CLUSTER_ADVICE}. "
+                        "If this cluster is new and clients came too early, stop them and delete what they wrote"
                     )
 
     # --- The cluster --------------------------------------------------------------------------------------------------
