@@ -298,7 +298,8 @@ def test_a_certificate_is_the_same_user_on_redis_and_http(tmp_path: Path, ours: 
         result = CliRunner().invoke(main, [*words, *options, *token], input="a long password\n")
         assert 0 == result.exit_code, result.output
 
-    def admitted(name: str) -> tuple[bool, ...]:
+    def admitted(name: str) -> tuple[bool | None, ...]:
+        """Returns whether each port admits this certificate. None means that the node cannot tell yet."""
         context = ssl.create_default_context(cafile=ours / "ca.crt")
         if name:
             context.load_cert_chain(ours / f"{name}.crt", ours / f"{name}.key")
@@ -313,13 +314,15 @@ def test_a_certificate_is_the_same_user_on_redis_and_http(tmp_path: Path, ours: 
             ) as tls:
                 tls.sendall(request)
                 response = tls.recv(4096)
-            assert response.startswith((yes, no)), response
-            found.append(response.startswith(yes))
+            undecided = response.startswith((b"-TRYAGAIN", b"HTTP/1.1 503"))
+            assert undecided or response.startswith((yes, no)), response
+            found.append(None if undecided else response.startswith(yes))
         return tuple(found)
 
     try:
         node.start()
-        assert (False,) * 3 == admitted("") == admitted("client-app")
+        assert (False,) * 3 == admitted("")
+        assert (None, False, None) == admitted("client-app")
         run("init", node.peer_address, "--shards", "1", "--admin", "ada", "--password-stdin")
         for name in ("n", "app"):
             run("user", "add", name, "--role", "admin", "--no-password", "--certificate", name)
