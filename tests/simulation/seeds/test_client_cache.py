@@ -27,7 +27,7 @@ CAUGHT_BY = {
     "previous_token_ignored": (0, "cache: previous stream"),
     "no_grace_period": (0, "cache: stale hit"),
     "cached_slots_not_logged": (0, "cache: stale hit"),
-    "inherited_slots_cleared_early": (1, "cache: namespace"),
+    "inherited_slots_cleared_early": (3, "cache: stale hit"),
     "transfer_clears_all_slots": (0, "cache: stale hit"),
     "split_without_recall": (1, "cache: stale hit"),
     "namespace_dropped_without_recall": (0, "cache: stale hit"),
