@@ -20,6 +20,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Any, Final
 
+from raftcache.errors import InvalidRequest
 from raftcache.statemachine.collections.nodes import (
     ITEM_OVERHEAD_BYTES,
     Branch,
@@ -261,7 +262,10 @@ class CountedTree:
         return _Place(path, node, rank)
 
     def _child(self, branch: Branch, at: int) -> TreeNode:
-        """Returns the child of `branch` at position `at`, and reads its page unless it is in memory."""
+        """Returns the child of `branch` at position `at`, and reads its page unless it is in memory.
+
+        Raises: `InvalidRequest` if the page does not have the number of items that `branch` records.
+        """
         child, number = branch.children[at], branch.pages[at]
         if child is not None:
             return child
@@ -269,6 +273,9 @@ class CountedTree:
             return self._last_read
         page = self._pager.source.read_page(number)
         child = node_of(branch.level - 1, decode_fields(page))
+        if child.item_count() != branch.counts[at]:
+            # Loops over ranks end only if the counts are exact.
+            raise InvalidRequest("the parts of this collection belong to different versions: delete the key")
         child.number, child.stored = number, page
         if isinstance(child, Branch):
             self._pager.source.count_kept_page(len(page), len(child.keys))

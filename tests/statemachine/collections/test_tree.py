@@ -2,6 +2,7 @@
 
 import random
 from bisect import bisect_left
+from itertools import islice
 
 import pytest
 
@@ -186,3 +187,22 @@ def test_a_large_item_keeps_its_page_beside_a_larger_one(rank: int) -> None:
         stored.commit(collection)
     stored.check()
     assert stored.spliced_bytes < 10_200
+
+
+@pytest.mark.parametrize("removed", [True, False])
+def test_a_page_of_another_version_is_refused(removed: bool) -> None:
+    """A page with more or fewer items than its parent counts causes an error, and not an endless loop or a wrong reply."""
+    stored = StoredCollection(ValueType.HASH, 400)
+    fields = FieldMap(stored.open())
+    for number in range(100):
+        fields.put(b"%d" % number, b"v")
+    stored.commit(fields.collection)
+    old_pages, fields = dict(stored.pages), FieldMap(stored.open())
+    if removed:
+        fields.remove(b"50")
+    else:
+        fields.put(b"new", b"v")
+    stored.commit(fields.collection)
+    stored.pages |= old_pages
+    with pytest.raises(InvalidRequest, match="delete the key"):
+        list(islice(FieldMap(stored.open()).chunks(), 1000))
