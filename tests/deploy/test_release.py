@@ -88,8 +88,10 @@ def test_every_locked_dependency_has_a_wheel(python: str, arch: str, lock: str, 
 @pytest.mark.long
 def test_wheel_from_the_sdist_has_every_file_of_the_package() -> None:
     """`make dist` builds the pure wheel from the sdist, so a file that either one leaves out is missing here."""
+    help_pages = {TOP / "raftcache" / page.relative_to(TOP) for page in tracked("docs/*.md", "CHANGELOG.md")}
     with zipfile.ZipFile(PURE_WHEEL) as wheel:
-        assert set(tracked("raftcache/*")) == {TOP / name for name in wheel.namelist() if ".dist-info/" not in name}
+        packed = {TOP / name for name in wheel.namelist() if ".dist-info/" not in name}
+    assert {*tracked("raftcache/*"), *help_pages} == packed
 
 
 @pytest.mark.long
