@@ -70,8 +70,9 @@ class Catch:
         caught = len(self.seconds)
         by = ", ".join(f"{kind} {times}" if caught > 1 else kind for kind, times in self.by.most_common())
         seconds = f"{statistics.median(self.seconds):.1f}" if self.seconds else "-"
+        slowest = f"{max(self.seconds):.1f}" if self.seconds else "-"
         seeds = f"{statistics.median(self.seeds):.0f}" if self.seeds else "-"
-        return f"| `{self.name}` | {BUGS[self.name].what} | {caught} of {caught + self.missed} | {seconds} | {seeds} | {by} |"
+        return f"| `{self.name}` | {BUGS[self.name].what} | {caught} of {caught + self.missed} | {seconds} | {slowest} | {seeds} | {by} |"
 
 
 def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str, float, int] | None:
@@ -129,7 +130,8 @@ def main() -> int:
     if unknown:
         parser.error(f"no such bug: {', '.join(unknown)}; there are: {', '.join(BUGS)}")
     print(f"seeds from {arguments.first}, at most {arguments.budget:.0f} s of CPU time per trial\n")
-    print("| bug | what is broken | caught | median s | median seeds | by |\n|---|---|---|---|---|---|", flush=True)
+    print("| bug | what is broken | caught | median s | slowest s | median seeds | by |")
+    print("|---|---|---|---|---|---|---|", flush=True)
     names = arguments.bugs or [name for name in BUGS if BUGS[name].habitat != "tests"]
     first_seeds = count(arguments.first, arguments.trials * SEEDS_PER_TRIAL)
     try_bug = partial(run_trials, trials=arguments.trials, budget_s=arguments.budget)
