@@ -599,7 +599,7 @@ def leader_counts_itself_early(patch: Patches) -> None:
 # --- Elections and replication ----------------------------------------------------------------------------------------
 
 
-@_bug("a voter votes for everybody who asks", "Raft §5.2")
+@_bug("a voter votes for everybody who asks", "Raft §5.2", "lagging candidate")
 def votes_for_everybody(patch: Patches) -> None:
     original = Raft._on_request_vote
 
@@ -616,7 +616,7 @@ def vote_without_log_check(patch: Patches) -> None:
     patch.set(RaftLog, "is_up_to_date", lambda self, *, last_term, last_index: True)
 
 
-@_bug("entries of older terms are committed by counting", "Raft figure 8; pitfall 18")
+@_bug("entries of older terms are committed by counting", "Raft figure 8; pitfall 18", "failovers")
 def commit_of_old_term(patch: Patches) -> None:
     def maybe_commit(self: Raft) -> None:
         incoming = [self.progress[voter].match for voter in self.configuration.voters]
@@ -629,7 +629,7 @@ def commit_of_old_term(patch: Patches) -> None:
     patch.set(Raft, "_maybe_commit", maybe_commit)
 
 
-@_bug("every AppendEntries cuts the log behind it", "pitfall 19")
+@_bug("every AppendEntries cuts the log behind it", "pitfall 19", "failovers")
 def truncate_always(patch: Patches) -> None:
     def drop_known(self: Raft, entries: list[LogEntry]) -> list[LogEntry]:
         first = entries[0].index
@@ -752,7 +752,7 @@ def learner_is_half_a_quorum(patch: Patches) -> None:
     original = patch.set(Raft, "_is_quorum_with", is_quorum_with)
 
 
-@_bug("a follower's read counts only the new half of a joint configuration", "thesis §4.3", "followers")
+@_bug("a follower's read counts only the new half of a joint configuration", "thesis §4.3", "reads during moves")
 def read_ignores_outgoing_voters(patch: Patches) -> None:
     def is_quorum_with(self: Raft, peer: ReplicaId) -> bool:
         voters = self.configuration.voters
@@ -781,7 +781,9 @@ def follower_answered_before_first_commit(patch: Patches) -> None:
     original = patch.set(Raft, "_on_read_index_request", on_request)
 
 
-@_bug("a follower commits up to a read index whatever its log has there", "Raft §5.3, Log Matching", "followers")
+@_bug(
+    "a follower commits up to a read index whatever its log has there", "Raft §5.3, Log Matching", "returning leaders"
+)
 def read_index_commits_any_entry(patch: Patches) -> None:
     def on_reply(self: Raft, message: ReadIndexReply) -> None:
         self._commit_to(min(message.index, self.log.last_index))
@@ -1194,18 +1196,18 @@ def pages_orphaned(patch: Patches) -> None:
 # --- Healing and balance ----------------------------------------------------------------------------------------------
 
 
-@_bug("a new replica takes a voter's place before it has any data", "thesis §4.2.1", "planner")
+@_bug("a new replica takes a voter's place before it has any data", "thesis §4.2.1", "slow learner")
 def empty_learner_promoted(patch: Patches) -> None:
     patch.set(membership, "learner_lag", lambda raft, learner, lag_entries_max: "")
 
 
-@_bug("nodes of one host count as different hosts", "replicas of a shard never share a host", "planner")
+@_bug("nodes of one host count as different hosts", "replicas of a shard never share a host", "shared host")
 def hosts_ignored(patch: Patches) -> None:
     patch.set(NodeMetadata, "locality", property(lambda self: Locality(self.zone, self.rack)))
     patch.set(NodeMetadata, "host_key", property(lambda self: self.name))
 
 
-@_bug("the catalog's own voters are not healed", "nothing heals without the catalog", "planner")
+@_bug("the catalog's own voters are not healed", "nothing heals without the catalog", "lost node")
 def catalog_not_healed(patch: Patches) -> None:
     def heal(self: Any) -> planner.Decisions:
         return (step for step in original(self) if getattr(step, "shard", None) != 0)
@@ -1213,12 +1215,14 @@ def catalog_not_healed(patch: Patches) -> None:
     original = patch.set(planner._Planner, "heal", heal)
 
 
-@_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "planner")
+@_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "shared host")
 def balance_without_margin(patch: Patches) -> None:
     patch.set(score, "MARGIN", 0.5)
 
 
-@_bug("new voters get their votes one at a time", "four voters in three zones do not survive a zone", "replicas")
+@_bug(
+    "new voters get their votes one at a time", "four voters in three zones do not survive a zone", "shrinking shards"
+)
 def voters_added_one_by_one(patch: Patches) -> None:
     def growth_step(incoming: Any, raft: Raft, lag_entries_max: int) -> Any:
         return original(incoming[:1], raft, lag_entries_max)
@@ -1226,7 +1230,11 @@ def voters_added_one_by_one(patch: Patches) -> None:
     original = patch.set(replica_count, "_growth_step", growth_step)
 
 
-@_bug("a shard that shrinks keeps its voters regardless of their zones", "replicas are spread over zones", "replicas")
+@_bug(
+    "a shard that shrinks keeps its voters regardless of their zones",
+    "replicas are spread over zones",
+    "shrinking shards",
+)
 def shrinking_ignores_zones(patch: Patches) -> None:
     patch.set(replica_count, "total_overlap", lambda localities: ())
 
@@ -1272,7 +1280,7 @@ def import_not_numbered(patch: Patches) -> None:
     _alter_command(patch, ImportRecords, lambda command, owner, table: replace(command, number=owner.import_number + 1))
 
 
-@_bug("copied records do not raise the child's revision", "its checkpoints fail verification", "splits")
+@_bug("copied records do not raise the child's revision", "its checkpoints fail verification", "restarted children")
 def import_keeps_revision(patch: Patches) -> None:
     _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, revision=0))
 
@@ -1734,7 +1742,7 @@ def unlogged_expiry_copied(patch: Patches) -> None:
     _alter_reads_for_copies(patch, lambda machine, result: setattr(machine.table, "hid_early", False))
 
 
-@_bug("the margin of a TTL covers only the time after the read", "replicas count from the last entry", "caches idle")
+@_bug("the margin of a TTL covers only the time after the read", "replicas count from the last entry", "late copies")
 def ttl_margin_from_the_read(patch: Patches) -> None:
     original = patch.set(
         cache_leader, "copy_lifetime_ms", lambda entry, logged_ms: original(entry, entry.expiry_ms - entry.ttl_ms)

@@ -230,6 +230,8 @@ class Plan:
     """Whether leaders serve reads under a leader lease."""
     clock_drift_percent: int = 0
     """How much faster or slower than the world's some nodes' clocks run."""
+    fast_clock_node: int = 0
+    """The only node whose clock is fast, while those of all other nodes and clients are slow. With 0, each rate is drawn."""
     features: tuple[str, ...] | None = None
     """The feature workloads to run, by their names in `workloads.features`. None lets the seed decide."""
     budget: str = ""
@@ -300,6 +302,14 @@ class Plan:
         host = 1 if node == self.nodes + self.spares else node
         return Locality(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Locality()
 
+    def drift_percent_of(self, *, node: int = 0, drawn: int) -> int:
+        """Returns by how many per cent the clock of a node, or without one of a client, is fast. That is the `drawn`
+        value unless the plan has a `fast_clock_node`.
+        """
+        if not self.fast_clock_node:
+            return drawn
+        return self.clock_drift_percent if node == self.fast_clock_node else -self.clock_drift_percent
+
     def may_refuse(self) -> bool:
         """Returns whether the damage may be so bad that a node rightly refuses to start."""
         return self.budget == "beyond"
@@ -343,9 +353,14 @@ def draw_plan(
     These shares leave out the seeds that get one of the `TARGETED_PLANS`, which is used only if it fits the arguments.
     """
     draw = random.Random(f"is targeted {seed}")
-    if seed >= FIRST_TARGETED_SEED and draw.random() < TARGETED_SHARE and not (planner or caches):
+    if seed >= FIRST_TARGETED_SEED and draw.random() < TARGETED_SHARE:
         plan = targeted(seed, draw.choice(list(TARGETED_PLANS)))
-        if budget in (None, plan.budget) and (plan.split_every_ms or not splits) and plan.safety_ms <= safety_ms:
+        fits = (
+            (plan.planner or not planner)
+            and (plan.split_every_ms or not splits)
+            and (plan.caching_clients or not caches)
+        )
+        if fits and budget in (None, plan.budget) and plan.safety_ms <= safety_ms:
             return plan
     draw = random.Random(f"caches {seed}")
     caches |= draw.random() < CACHE_SHARE and seed >= FIRST_CACHE_SEED
@@ -753,6 +768,25 @@ def _failovers(plan: Plan, script: _Script) -> Plan:
     return replace(plan, clients=4, client_timeout_ms=3_000, counters=1, reads=0.5, delay_ms_max=10, sync_ms_max=40)
 
 
+def _returning_leaders(plan: Plan, script: _Script) -> Plan:
+    """Deposed leaders return with uncommitted entries, and get reads before those are replaced. The leader has changed
+    once more by then, so it needs several round trips to find where the logs differ.
+    """
+    for at_ms in (1_000, 3_000):
+        script.faults += [
+            Fault(at_ms, "isolate leader", for_ms=1_700, number=1),
+            Fault(at_ms + 1_300, "transfer leader", number=1),
+        ]
+    plan = replace(plan, delay_ms_max=30, sync_ms_max=40, reorder=True)
+    return replace(plan, clients=8, client_timeout_ms=150, pause_ms_max=40, reads=0.8)
+
+
+def _reads_during_moves(plan: Plan, script: _Script) -> Plan:
+    """Followers serve many reads while an operator moves replicas, and slow syncs prolong the joint configurations."""
+    plan = replace(plan, spares=1, shards=2, operate_every_ms=150, cancels=0.0, sync_ms_max=40)
+    return replace(plan, clients=4, pause_ms_max=40, reads=0.9)
+
+
 def _membership_changes(plan: Plan, script: _Script, *, kind: str) -> Plan:
     """An operator keeps changing the members, and faults of this `kind` cut off the leaders in the middle of that."""
     script.faults += [Fault(at_ms, kind, for_ms=3_000) for at_ms in (0, 3_500)]
@@ -817,6 +851,14 @@ def _repeated_imports(plan: Plan, script: _Script) -> Plan:
     return replace(plan, repeats_imports=True, split_every_ms=1_000, safety_ms=2_500)
 
 
+def _restarted_children(plan: Plan, script: _Script) -> Plan:
+    """The children of splits take checkpoints while they are filled, and all nodes restart before the children open."""
+    script.faults.append(Fault(0, "crash all", for_ms=10, how=script.draw.choice(ENDS), step="comparing"))
+    plan = _repeated_imports(plan, script)
+    settings = replace(plan.settings, log_bytes_per_checkpoint=500)
+    return replace(plan, settings=settings, repeats_imports=False, safety_ms=3_500)
+
+
 def _deposed_leaseholders(plan: Plan, script: _Script, *, kind: str) -> Plan:
     """Faults of this `kind` cut off leaders that serve reads under a lease, until others have been elected."""
     for at_ms in (1_200, 3_200):
@@ -833,6 +875,37 @@ def _copied_directory(plan: Plan, script: _Script) -> Plan:
         Fault(3_000, "clone", node, for_ms=2_000),
     ]
     return replace(plan, clones=True)
+
+
+def _shared_host(plan: Plan, script: _Script) -> Plan:
+    """The balancer runs, and a fourth node joins on the host of the first. Those two cannot get equally many replicas."""
+    # The balancer rightly moves nothing to a node whose ticks are late.
+    return replace(plan, planner=True, slow_node_ticks=0, spares=1, shards=2, clients=0, safety_ms=2_500)
+
+
+def _lost_node(plan: Plan, script: _Script) -> Plan:
+    """A node with a voter of every shard and of the catalog is lost, and a new node on its host must replace it."""
+    script.faults.append(Fault(script.draw.randrange(300, 1_000), "lose", 1))
+    return replace(_shared_host(plan, script), shards=1, left_out="down")
+
+
+def _slow_learner(plan: Plan, script: _Script) -> Plan:
+    """The balancer moves a replica to a new node that gets all its messages late."""
+    script.faults += [Fault(0, "slow link", node, 4, for_ms=plan.safety_ms, number=200) for node in (1, 2, 3)]
+    return replace(_shared_host(plan, script), safety_ms=plan.safety_ms)
+
+
+def _shrinking_shards(plan: Plan, script: _Script) -> Plan:
+    """The replica count changes on five hosts in three zones, and no fault keeps shards from growing and shrinking."""
+    plan = replace(plan, planner=True, changes_replica_count=True, nodes=5, spares=1, zones=3, shards=3)
+    return replace(plan, slow_node_ticks=0, cancels=0.0, clients=0, delay_ms_max=1, sync_ms_max=2)
+
+
+def _late_copies(plan: Plan, script: _Script) -> Plan:
+    """New caching clients read keys with a TTL long after the last log entry, while the clocks drift apart."""
+    script.faults += [Fault(2_400 + 200 * each, "caching client", how="close", number=each) for each in range(5)]
+    plan = replace(plan, caching_clients=5, cache_scenario="idle", clock_drift_percent=CACHE_DRIFT_PERCENT)
+    return replace(plan, clients=0, shards=3, fast_clock_node=script.draw.randint(1, 3))
 
 
 def _one_feature(plan: Plan, script: _Script, *, feature: str) -> Plan:
@@ -852,6 +925,8 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "damaged hard state": partial(_damaged_node, target="hard state", kinds=("flipped bit", "missing file")),
     "gaps in all logs": _damaged_cluster,
     "failovers": _failovers,
+    "returning leaders": _returning_leaders,
+    "reads during moves": _reads_during_moves,
     "truncated changes": partial(_membership_changes, kind="isolate on change"),
     "learners": partial(_membership_changes, kind="alone with learner"),
     "lagging candidate": _lagging_candidate,
@@ -865,6 +940,12 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "isolated leaseholders": partial(_deposed_leaseholders, kind="isolate leader"),
     "copied directory": _copied_directory,
     "resumed backups": _resumed_backups,
+    "shared host": _shared_host,
+    "lost node": _lost_node,
+    "slow learner": _slow_learner,
+    "restarted children": _restarted_children,
+    "shrinking shards": _shrinking_shards,
+    "late copies": _late_copies,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
 }
 """Short plans that each provoke one situation which independent random faults seldom produce. Each function adds its

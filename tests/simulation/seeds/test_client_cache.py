@@ -40,7 +40,7 @@ CAUGHT_BY = {
     "copy_ignores_sliding_ttl": (1, "cache: sliding TTL"),
     "cache_totals_leak": (0, "convergence"),
     "else_branch_without_recall": (0, "cache: stale hit"),
-    "ttl_margin_from_the_read": (7, "cache: expired hit"),
+    "ttl_margin_from_the_read": (0, "cache: expired hit"),
     "outage_jump_without_grace": (1, "cache: expired hit"),
 }
 """For each broken client cache, the first seed that is known to catch it, and the invariant that it violates."""

@@ -79,11 +79,12 @@ def test_a_targeted_plan_passes_without_a_bug(name: str) -> None:
 
 def test_fresh_seeds_draw_targeted_plans_that_can_be_replayed() -> None:
     """Ordinary seeds reach each targeted plan, and the options that a failure prints select the same plan again."""
-    plans = [draw_plan(seed) for seed in range(FIRST_TARGETED_SEED, FIRST_TARGETED_SEED + 500)]
+    plans = [draw_plan(seed) for seed in range(FIRST_TARGETED_SEED, FIRST_TARGETED_SEED + 1_000)]
     short = [plan for plan in plans if plan.safety_ms < SAFETY_MS]
     for name in TARGETED_PLANS:
         plan = next(plan for plan in short if plan == targeted(plan.seed, name))
-        assert plan == draw_plan(plan.seed, budget=plan.budget or None, splits=bool(plan.split_every_ms))
+        options = {"planner": plan.planner, "splits": bool(plan.split_every_ms), "caches": bool(plan.caching_clients)}
+        assert plan == draw_plan(plan.seed, budget=plan.budget or None, **options)
 
 
 # --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: docs/proof/simulator.md ---------

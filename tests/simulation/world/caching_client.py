@@ -46,7 +46,7 @@ class SimulatedCachingClient:
     def __init__(self, world: World, namespace: str, draw: random.Random) -> None:
         self.world, self.namespace, self.random = world, namespace, draw
         drift, booted_s = world.plan.clock_drift_percent, draw.randrange(1_000)
-        self.speed = 1 + draw.choice([-drift, -drift, 0, drift]) / 100
+        self.speed = 1 + world.plan.drift_percent_of(drawn=draw.choice([-drift, -drift, 0, drift])) / 100
         self.store = CopyStore(draw.choice(CACHE_BYTES), lambda: booted_s + world.now_ns * self.speed / 1e9)
         self.delay_ns_max = draw.choice([1, 1, 20]) * MS
         self._faults_until_ns: dict[str, int] = {}

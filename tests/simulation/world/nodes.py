@@ -127,7 +127,8 @@ class SimulatedNode:
         self.checkpoints = CheckpointChecker(self)
         self.disk.before_step = self.checkpoints.before_disk_operation
         drift = world.plan.clock_drift_percent
-        speed_percent = 100 + random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
+        drawn = random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
+        speed_percent = 100 + world.plan.drift_percent_of(node=node, drawn=drawn)
         self.clock = SimulatedClock(world, WALL_START_MS + 77_000 * node, speed_percent)
         self.generation = 0
         """Grows by one at each start and each end of a process, so that events of an ended process can be dropped."""
