@@ -6,11 +6,12 @@ import pytest
 
 from raftcache.ids import Index, NodeId
 from raftcache.shard.settings import MS, EngineSettings
-from tests.simulation.faults.plan import Plan, draw_plan
+from tests.simulation.faults.plan import Plan, draw_plan, targeted
 from tests.simulation.run import run
 from tests.simulation.workloads.clients import Client
 from tests.simulation.world.nodes import _Scheduler
 from tests.simulation.world.world import World
+from tests.simulation.zoo import broken
 
 
 def calm_plan(settings: EngineSettings) -> Plan:
@@ -122,3 +123,12 @@ def test_a_livelock_is_reported() -> None:
     again()
     world.run_until(MS)
     assert [problem.kind for problem in world.problems] == ["livelock"]
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_the_age_of_a_forwarded_read_may_come_from_a_slower_clock() -> None:
+    """While a shard is stuck, a node with a fast clock forwards stale reads to one with a slow clock, whose ages pass."""
+    plan = targeted(1799252151, "stateless voter")
+    with broken("log_not_offered"):
+        assert ["liveness"] == [problem.kind for problem in run(plan.seed, plan).problems]

@@ -163,20 +163,27 @@ class StaleReader:
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if nodes:
             node, key, world = self.random.choice(nodes), self.random.choice(KEYS), self.world
-            asked_ns = world.now_ns
+            asked_ns, local = world.now_ns, _readable_shards(node)
 
             def told(reply: Reply) -> None:
                 if isinstance(reply.result, GetResult):
                     world.checker.count("stale reads")
                     # The age refers to the moment of the read, which lies between the request and the reply. It is
-                    # measured by the node's clock, which may be slow.
-                    age_ms = reply.age_ms * 100 // node.clock.speed_percent + 2
+                    # measured by the serving node's clock, which may be slow. Any node may serve a forwarded read.
+                    servers = [node] if reply.shard in local & _readable_shards(node) else world.nodes.values()
+                    age_ms = reply.age_ms * 100 // min(each.clock.speed_percent for each in servers) + 2
                     world.checker.read_stale(reply.shard, reply.index, asked_ns - age_ms * MS)
 
             deadline_ns = node.clock.monotonic_ns() + world.plan.client_timeout_ms * MS
             request = Request(None, Get(key), slot_of(key), deadline_ns, consistency=Consistency.STALE)
             world.submit(node, request, _CallbackSink(node, node.generation, told))
         self.start()
+
+
+def _readable_shards(node: SimulatedNode) -> set[int]:
+    """Returns the shards whose stale reads the node serves from its own replicas."""
+    replicas = node.engine.replicas.values() if node.engine is not None else ()
+    return {replica.shard for replica in replicas if replica.machine is not None and not replica.stopped}
 
 
 @dataclass(slots=True, eq=False)
