@@ -302,7 +302,7 @@ def checkpoint_not_synced(patch: Patches) -> None:
     patch.set(StateStore, "_sync_file", lambda self, path: None)
 
 
-@_bug("a manifest is renamed into place without being synced", "rename before fsync", "checkpoints")
+@_bug("a manifest is renamed into place without being synced", "rename before fsync", "failovers")
 def manifest_not_synced(patch: Patches) -> None:
     def fdatasync(self: SimulatedFile) -> None:
         if "checkpoint.json" not in self.path:
@@ -770,7 +770,7 @@ def read_joins_request_in_flight(patch: Patches) -> None:
     patch.set(PendingReads, "enqueue", enqueue)
 
 
-@_bug("a new leader sends a follower a read index before its first commit", "etcd #7331", "followers")
+@_bug("a new leader sends a follower a read index before its first commit", "etcd #7331", "reads during transfers")
 def follower_answered_before_first_commit(patch: Patches) -> None:
     def on_request(self: Raft, message: ReadIndexRequest) -> None:
         if self.role is RaftRole.LEADER and self._is_quorum_with(message.from_):
@@ -792,7 +792,7 @@ def read_index_commits_any_entry(patch: Patches) -> None:
     original = patch.set(Raft, "_on_read_index_reply", on_reply)
 
 
-@_bug("a follower judges expiry by the time of its last entry", "Redis before 3.2: replicas", "followers")
+@_bug("a follower judges expiry by the time of its last entry", "Redis before 3.2: replicas", "ttl")
 def follower_reads_by_log_time(patch: Patches) -> None:
     def on_reply(self: Raft, message: ReadIndexReply) -> None:
         original(self, replace(message, time_ms=1))

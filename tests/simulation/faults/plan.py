@@ -781,6 +781,13 @@ def _returning_leaders(plan: Plan, script: _Script) -> Plan:
     return replace(plan, clients=8, client_timeout_ms=150, pause_ms_max=40, reads=0.8)
 
 
+def _reads_during_transfers(plan: Plan, script: _Script) -> Plan:
+    """Followers serve reads while the leadership keeps moving to replicas that do not know of the latest commit."""
+    script.every(300, lambda t: Fault(t, "transfer leader", number=1))
+    settings = replace(plan.settings, push_commits=False)
+    return replace(plan, settings=settings, sync_ms_max=40, clients=8, client_timeout_ms=100, reads=0.7)
+
+
 def _reads_during_moves(plan: Plan, script: _Script) -> Plan:
     """Followers serve many reads while an operator moves replicas, and slow syncs prolong the joint configurations."""
     plan = replace(plan, spares=1, shards=2, operate_every_ms=150, cancels=0.0, sync_ms_max=40)
@@ -926,6 +933,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "gaps in all logs": _damaged_cluster,
     "failovers": _failovers,
     "returning leaders": _returning_leaders,
+    "reads during transfers": _reads_during_transfers,
     "reads during moves": _reads_during_moves,
     "truncated changes": partial(_membership_changes, kind="isolate on change"),
     "learners": partial(_membership_changes, kind="alone with learner"),
