@@ -1265,7 +1265,7 @@ def close_anywhere(patch: Patches) -> None:
     last_step = patch.set(ShardCopy, "_take_last_step", take_last_step)
 
 
-@_bug("a delete is not copied to the child, and no checksum is compared", "a deleted key returns", "splits")
+@_bug("a delete is not copied to the child, and no checksum is compared", "a deleted key returns", "many splits")
 def lost_change_not_compared(patch: Patches) -> None:
     def on_changed(self: CopyTracker, record_key: bytes, size: int, is_new: bool) -> None:
         if size:
@@ -1328,7 +1328,7 @@ def cancel_without_abort(patch: Patches) -> None:
     original = patch.set(job_submit, "with_split_cancelled", cancelled)
 
 
-@_bug("a split is recorded as done before its children are open", "nobody is left to open them", "splits")
+@_bug("a split is recorded as done before its children are open", "nobody is left to open them", "many splits")
 def split_recorded_early(patch: Patches) -> None:
     def open_children(self: Splitter, replica: Replica, machine: StateMachine) -> None:
         self._record(replica.shard, machine.ownership.split, with_split_finished)

@@ -32,7 +32,7 @@ from tests.simulation.faults.plan import (
     with_caches,
 )
 from tests.simulation.run import run
-from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, REDIS_FEATURES, plan_with, splitting_with
+from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, plan_with, splitting_with
 from tests.simulation.zoo import BUGS, broken
 
 TRIALS = 5
@@ -41,7 +41,7 @@ SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
 SPECIAL_PLANS = (
     {"followers": reading_at_followers, "checkpoints": checkpointing}
-    | {name: lambda seed, name=name: plan_with(seed, name) for name in REDIS_FEATURES}
+    | {"hash": lambda seed: plan_with(seed, "hash")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {"replicas": changing_replica_count, "splits": splitting}
     | {f"caches {name}": lambda seed, name=name: caching(seed, name) for name in CACHE_SCENARIOS}

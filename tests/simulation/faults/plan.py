@@ -845,6 +845,14 @@ def _resumed_backups(plan: Plan, script: _Script) -> Plan:
     )
 
 
+def _many_splits(plan: Plan, script: _Script) -> Plan:
+    """Many splits race with deletes. A node pauses as each shard closes, so the children that it leads open late."""
+    script.faults += [Fault(0, "pause", script.draw.randint(1, 3), for_ms=300, step="closed") for _ in range(4)]
+    settings = replace(plan.settings, split_batch_bytes=2 << 10)
+    plan = replace(plan, settings=settings, shards=2, delay_ms_max=10, sync_ms_max=20, reorder=True)
+    return replace(plan, split_every_ms=150, clients=0, safety_ms=3_500)
+
+
 def _late_cancels(plan: Plan, script: _Script) -> Plan:
     """Splits are cancelled just when their shards close."""
     script.faults += [Fault(0, "cancel splits", step=script.draw.choice(["closing", "closed"])) for _ in range(3)]
@@ -942,6 +950,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "snapshots": _snapshots,
     "lagging watches": partial(_lagging_follower, feature="watch"),
     "lagging backups": partial(_lagging_follower, feature="backup"),
+    "many splits": _many_splits,
     "late cancels": _late_cancels,
     "repeated imports": _repeated_imports,
     "paused leaseholders": partial(_deposed_leaseholders, kind="pause leader"),
@@ -955,6 +964,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "shrinking shards": _shrinking_shards,
     "late copies": _late_copies,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
+    **{name: partial(_one_feature, feature=name) for name in ("queue", "pop")},
 }
 """Short plans that each provoke one situation which independent random faults seldom produce. Each function adds its
 faults to the script, and returns the plan with the settings that they need.
