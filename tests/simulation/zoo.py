@@ -178,8 +178,8 @@ class Bug:
     like: str
     apply: Callable[[Patches], None]
     habitat: str | None = None
-    """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
-    with the balancer, a key of `zoo_run.SPECIAL_PLANS` in the worlds with those plans, and None in any world.
+    """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, a key of
+    `zoo_run.SPECIAL_PLANS` in the worlds with those plans, and None in any world.
     "tests" means that a test catches it by name, and `make zoo` leaves it out.
     """
 

@@ -23,7 +23,6 @@ from tests.simulation.faults.plan import (
     CACHE_SCENARIOS,
     TARGETED_PLANS,
     caching,
-    changing_replica_count,
     checkpointing,
     draw_plan,
     reading_at_followers,
@@ -43,7 +42,7 @@ SPECIAL_PLANS = (
     {"followers": reading_at_followers, "checkpoints": checkpointing}
     | {"hash": lambda seed: plan_with(seed, "hash")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
-    | {"replicas": changing_replica_count, "splits": splitting}
+    | {"splits": splitting}
     | {f"caches {name}": lambda seed, name=name: caching(seed, name) for name in CACHE_SCENARIOS}
     | {"caches splits": lambda seed: with_caches(splitting(seed))}
     | {
@@ -91,7 +90,7 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
         for seeds in range(1, SEEDS_PER_TRIAL):
             seed = first_seed + seeds
             special = SPECIAL_PLANS.get(habitat or "")
-            plan = special(seed) if special else draw_plan(seed, planner=habitat == "planner")
+            plan = special(seed) if special else draw_plan(seed)
             verdict = run(seed, plan)
             took = time.process_time() - started
             if verdict.problems:
