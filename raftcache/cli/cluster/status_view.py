@@ -224,7 +224,7 @@ def _tolerance_text(tolerance: int) -> str:
 
 
 def nodes_text(cluster: Cluster, *, wide: bool) -> str:
-    """Returns the table of `raftcache node list`. It fits the output, unless `wide` asks for all columns."""
+    """Returns the table of `raftcache node list`, narrowed to the terminal's width unless `wide` is set."""
     rows = [
         (
             node.name,

@@ -276,7 +276,10 @@ class BackupArchive:
 
 
 def _exists(files: AbstractFileSystem, path: str) -> bool:
-    """Returns whether a store has `path`. Raises: `OSError` if that is unknown, which fsspec hides for a local path."""
+    """Returns whether `path` exists in the file system `files`.
+
+    Raises: `OSError` if a local path cannot be examined. fsspec's own check would report such a path as absent.
+    """
     if not isinstance(files, LocalFileSystem):
         return bool(files.exists(path))
     with suppress(FileNotFoundError, NotADirectoryError):
@@ -286,7 +289,9 @@ def _exists(files: AbstractFileSystem, path: str) -> bool:
 
 
 def _may_exist(files: AbstractFileSystem, path: str) -> bool:
-    """Returns whether a store has `path`, or does not let this user find out."""
+    """Returns whether `path` exists in the file system `files`. It also returns True if this user lacks the permission
+    to find out.
+    """
     try:
         return _exists(files, path)
     except PermissionError:

@@ -89,7 +89,7 @@ class _SortedSetCombination:
     """One run of ZUNION, ZINTER, ZDIFF or a variant: its inputs, its options, and the memory that it holds."""
 
     def __init__(self, view: SlotView, name: bytes) -> None:
-        """Creates the state for the command with this upper-case `name`. The caller must then call `parse`."""
+        """Creates an empty run of the Redis command `name`, such as `b"ZUNION"`. `parse` then adds its inputs."""
         self._view = view
         self._name = name
         self._inputs: list[_WeightedSet] = []
