@@ -1,7 +1,7 @@
 """Checks an installation of raftcache: `python smoke_test.py compiled`, or `interpreted` for the pure wheel.
 
 It starts three nodes on free loopback ports, checks that they run the expected build, and uses each kind of port. It needs the
-extras `server`, `lua` and `redis`, and no other file of the project, so it also runs in the image.
+extras `server` and `redis`, and no other file of the project, so it also runs in the image.
 """
 
 import argparse

@@ -18,7 +18,7 @@ compile --extra dev pyproject.toml -o requirements/dev.txt
 for group in s3 kubernetes redis mutants; do
     compile --group "$group" -c requirements/dev.txt -o "requirements/$group.txt"
 done
-compile --extra server --extra lua --extra otlp --extra redis --extra s3 pyproject.toml \
+compile --extra server --extra otlp --extra redis --extra s3 pyproject.toml \
     -c requirements/dev.txt -c requirements/s3.txt -o requirements/server.txt
 # `make test-long` installs these two groups into one environment.
 compile --group plots -c requirements/dev.txt -c requirements/s3.txt -o requirements/plots.txt

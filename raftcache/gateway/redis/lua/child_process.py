@@ -26,7 +26,7 @@ class LuaProcess:
         self._message_bytes_max = message_bytes_max
         lupa = find_spec("lupa")
         if lupa is None or lupa.origin is None:
-            raise InvalidRequest("scripts need the package lupa on every node: it comes with the extra `lua`")
+            raise InvalidRequest("scripts need the package lupa on every node: it comes with the extra `server`")
         program, packages = Path(__file__).with_name("process.py"), Path(lupa.origin).parents[1]
         command = [sys.executable, "-I", "-S", str(program), str(packages), str(cpu_ms), str(memory_bytes)]
         # The rest of the environment may hold secrets.

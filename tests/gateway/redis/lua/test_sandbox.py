@@ -207,4 +207,4 @@ def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None
     """Without lupa, a script gets an error that names the extra to install, and other commands work."""
     monkeypatch.setitem(sys.modules, "lupa", None)
     refusal, count = RedisServers().connect().pipeline(script(COUNT, "n"), "INCR n")
-    assert (True, 1) == ("the extra `lua`" in refusal, count)
+    assert (True, 1) == ("the extra `server`" in refusal, count)
