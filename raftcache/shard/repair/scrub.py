@@ -229,10 +229,15 @@ class Scrubber:
             self._state_repair.replace_file(replica)
             return
         self._charge(_verification_bytes(replica))
+        checkpoint = state.newest()
         yield from self._wait_for(state.begin_verification)
-        if isinstance(self._outcome, Corruption) and self._still_uses(replica, machine):
+        if self._outcome is None or not self._still_uses(replica, machine):
+            return
+        if isinstance(self._outcome, Corruption):
             self._report(check.path, self._outcome.message)
             yield from self._wait_for(partial(self._state_repair.replace_checkpoint, replica))
+        elif state.newest() == checkpoint:  # It is routine that a newer checkpoint voids the verification.
+            self._observer.event("state_verification_failed", shard=replica.shard, error=self._outcome.message)
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
         """Rereads and verifies one segment file of the write-ahead log, piece by piece, and starts its repair if it is

@@ -7,24 +7,20 @@ Rules of this file:
 - The event loop only moves compressed bytes, and never waits for them.
 """
 
-import fcntl
 import os
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftcache.errors import Corruption, Unavailable
+from raftcache.errors import Unavailable
 from raftcache.storage.fs.background import BackgroundTask, Continuation, ThreadRunner, do_nothing
+from raftcache.storage.fs.child_process import ChildProcess
 
 READ_BYTES = 256 << 10
 """The most bytes that one `BackupCopy.read` returns.
 
 Sending them takes the event loop a few tenths of a millisecond.
 """
-PIPE_BYTES = 1 << 20
-"""The pipe's capacity, which is how far the child process works ahead. It is the most that Linux allows by default."""
 COPY_BYTES_PER_SECOND_MIN = 16 << 20
 """The lowest rate limit of copying a state for a backup. Clients hardly notice this rate, and a slower copy would only
 keep old pages of the state from being reused for longer.
@@ -32,8 +28,6 @@ keep old pages of the state from being reused for longer.
 FREE_BYTES = 4 << 20
 FREE_PAUSE_SECONDS = 0.02
 """The pause after each `FREE_BYTES` of a copy are freed. A disk that is filling up still gets 200 MiB/s back."""
-NICE = 10
-"""The nice value of the child process. Clients come first, but a busy host still finishes its backup."""
 
 
 class BackupCopy:
@@ -49,7 +43,7 @@ class BackupCopy:
         Raises: `OSError`.
         """
         self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open until `close`
-        self._child: subprocess.Popen[bytes] | None = None
+        self._child: ChildProcess | None = None
         self._offset = 0
         """The offset in the backup stream of the next byte that the child process delivers."""
 
@@ -66,20 +60,17 @@ class BackupCopy:
 
         A read at an unexpected offset restarts the child process.
 
-        Raises: `Corruption` if the child process has failed, `Unavailable` if it cannot be started.
+        Raises: `Unavailable` if the child process cannot be started or has failed.
         """
-        if self._child is None or offset != self._offset:
+        try:
+            if self._child is None or offset != self._offset:
+                self._end_child()
+                self._child = ChildProcess("raftcache.storage.lmdb.pack_backup", str(offset), stdin=self._file)
+                self._offset = offset
+            data = self._child.read(READ_BYTES)
+        except OSError as error:
             self._end_child()
-            self._child, self._offset = self._start_child(offset), offset
-        child = self._child
-        assert child.stdout is not None, "it writes to a pipe"
-        # Poll before reading: if the child has ended, all its output is already in the pipe.
-        status = child.poll()
-        data = child.stdout.read(READ_BYTES) or b""
-        if not data and status is not None:
-            self._child = None
-            said = child.communicate()[1].decode(errors="replace").strip()[-500:]
-            raise Corruption(f"the copy ends at byte {offset}: {said or f'its reader ended with status {status}'}")
+            raise Unavailable(f"the copy cannot be read at byte {offset}: {error}") from error
         self._offset += len(data)
         return data
 
@@ -97,31 +88,11 @@ class BackupCopy:
                 os.fdatasync(descriptor)
                 task.pause(FREE_PAUSE_SECONDS if size else 0)
 
-    def _start_child(self, offset: int) -> "subprocess.Popen[bytes]":
-        """Starts and returns the low-priority child process that compresses the copied database, and writes the backup
-        stream from `offset` on to a pipe.
-
-        Raises: `Unavailable` if it cannot be started.
-        """
-        # -P: the directory in which the node was started must not decide which code runs.
-        command = [sys.executable, "-P", "-m", "raftcache.storage.lmdb.pack_backup", str(offset)]
-        try:
-            child = subprocess.Popen(command, 0, stdin=self._file, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        except OSError as error:
-            raise Unavailable(f"the process that reads the copy cannot be started: {error}") from error
-        assert child.stdout is not None, "it writes to a pipe"
-        os.set_blocking(child.stdout.fileno(), False)
-        with suppress(OSError):  # It works without both.
-            os.setpriority(os.PRIO_PROCESS, child.pid, NICE)
-            fcntl.fcntl(child.stdout, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        return child
-
     def _end_child(self) -> None:
-        """Kills the child process that produces the backup stream, if there is one, and reaps it in a thread."""
+        """Kills the child process that produces the backup stream, if there is one, in a thread."""
         child, self._child = self._child, None
         if child is not None:
-            child.kill()
-            _free_in_thread(lambda _: child.communicate())
+            _free_in_thread(lambda _: child.close())
 
 
 def _free_in_thread(free: Callable[[BackgroundTask], object]) -> None:

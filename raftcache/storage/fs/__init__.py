@@ -6,4 +6,5 @@
 - `mirrored`: JSON files with a checksum and a second copy.
 - `file_header`: checks the format version and the owner in a file's header.
 - `background`: runs slow disk work in a thread, and its callback on the event loop.
+- `child_process`: runs a long computation on a file in a child process.
 """

@@ -5,23 +5,23 @@ and that commit's meta page is all that is needed to return to it.
 """
 
 import os
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.verification import require_intact
-from raftcache.storage.fs.background import BackgroundTask, Post, TaskCancelled, ThreadRunner
+from raftcache.storage.fs.background import BackgroundTask, Post, ThreadRunner
+from raftcache.storage.fs.child_process import CHANNEL_BYTES, ChildProcess
 from raftcache.storage.fs.disk import Disk, OsDisk
+from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, restore_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 
-POLL_SECONDS = 0.05
-"""How often the parent checks for cancellation while the verifying child process runs, in seconds."""
+POLL_MS = 50
+"""How often the parent checks for cancellation while the verifying child process runs."""
 
 QUICK_BYTES_MAX = 1 << 20
 """The largest state that is verified without a child process. That takes up to 40 ms, and starting one takes 170 ms."""
@@ -162,26 +162,16 @@ class SubprocessVerifier:
 
 
 def _verify_in_child(path: str, root: bytes, task: BackgroundTask) -> None:
-    """Runs `verify_checkpoint` on the commit `root` of the file at `path`, and waits until it exits.
+    """Runs `verify_checkpoint` on the commit `root` of the file at `path`, and waits for its verdict.
 
-    Raises: `Corruption` if the commit is damaged; `Unavailable` if the child failed; `OSError`; `TaskCancelled`.
+    Raises: `Corruption` if the commit is damaged; `OSError` if the child gives no verdict; `TaskCancelled`.
     """
-    # -P: the directory in which the node was started must not decide which code verifies.
-    command = [sys.executable, "-P", "-m", "raftcache.storage.lmdb.verify_checkpoint", path, root.hex()]
-    with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as child:
-        while True:
-            try:
-                output, errors = child.communicate(timeout=POLL_SECONDS)
-                break
-            except subprocess.TimeoutExpired:
-                try:
-                    task.check()
-                except TaskCancelled:
-                    child.kill()
-                    raise
-    if child.returncode != 0:
-        raise Unavailable(f"verifying {path} ended with status {child.returncode}: {errors[-500:]}")
-    if output:
-        raise Corruption(output)
+    verdict = b""
+    with closing(ChildProcess(verify_checkpoint.__name__, os.path.abspath(path), root.hex())) as child:
+        while not verdict.endswith(b"\n"):
+            task.check()
+            verdict += child.read(CHANNEL_BYTES, timeout_ms=POLL_MS)
+    if verdict.startswith(verify_checkpoint.DAMAGED):
+        raise Corruption(verdict.removeprefix(verify_checkpoint.DAMAGED).decode(errors="replace").strip())
+    if verdict != verify_checkpoint.INTACT:
+        raise ChildProcessError(f"the child process sent {verdict[:100]!r} instead of a verdict")

@@ -14,4 +14,5 @@
 - `nodejs`: installs the Node.js example.
 - `browser`: drives Chromium.
 - `programs`: finds system programs, or skips the test.
+- `python_hook`: attaches code to the start of Python processes.
 """

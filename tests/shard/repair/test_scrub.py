@@ -147,6 +147,17 @@ def test_damaged_page_that_only_the_checkpoint_uses_costs_no_rebuild() -> None:
     assert b"v" == value(nodes, nodes.lead())
 
 
+def test_verifier_that_cannot_run_is_reported_and_is_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The operator learns of it while the node still serves, and not at the next start."""
+    nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
+    node = nodes.lead()
+    nodes.put(node, KEY)
+    monkeypatch.setattr(node.replica().state, "begin_verification", lambda done: done(Unavailable("no memory")))
+    passes(nodes, node, 2)
+    assert "state_verification_failed" in node.observer.names()
+    assert ([], b"v") == (findings(node), value(nodes, node))
+
+
 def test_check_of_a_checkpoint_pins_nothing() -> None:
     """A checkpoint that is replaced while it is being verified releases its pages, and the check proves nothing."""
     nodes = InProcessCluster(1)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.auth.table import AuthTable
-from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
+from raftcache.errors import Corruption, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import Put
@@ -195,13 +195,13 @@ def test_errors_of_stores_name_the_location(shard: Shard, location: str) -> None
 
 
 def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) -> None:
-    """When the child process finds damage in a copy, the reader gets `Corruption` instead of a truncated stream."""
+    """When the child process finds damage in a copy, the reader gets an error instead of a truncated stream."""
     live = LmdbRecords(tmp_path, LmdbConfig())
     for key, record in shard.records.scan(b"", None):
         live.put(key, record)
     live.flush()
     live.close()
-    with closing(BackupCopy(str(tmp_path))) as copy, pytest.raises(Corruption, match="fails its checksum"):
+    with closing(BackupCopy(str(tmp_path))) as copy, pytest.raises(Unavailable, match="fails its checksum"):
         copy.append((tmp_path / DATA_FILE).read_bytes().replace(b"v" * 199, b"v" * 198 + b"w"))
         offset = 0
         while True:

@@ -13,7 +13,9 @@ import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.storage.backup.state_copy import BackupCopy
+from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.background import BackgroundTask
+from raftcache.storage.fs.child_process import CHANNEL_VARIABLE
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
@@ -21,6 +23,8 @@ from raftcache.storage.lmdb.pages import CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
 from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
+from tests.framework.processes.cluster import wait_until
+from tests.framework.processes.python_hook import path_with_hook
 from tests.framework.storage.state_driver import FIRST, LMDB, Home, Replica, blank, write_first_state
 
 
@@ -80,16 +84,72 @@ def test_large_state_is_opened_only_after_a_child_has_verified_it(home: Home) ->
     assert damaged == path.read_bytes()
 
 
-@pytest.mark.parametrize("script", ["kill -KILL $$", "echo broken >&2; exit 3"])
+@pytest.mark.parametrize(
+    "script",
+    [
+        "kill -KILL $$",
+        "echo broken >&2; exit 3",
+        "exit 0",
+        "echo damaged: page 2",
+        f"echo hello >/dev/fd/${CHANNEL_VARIABLE}",
+    ],
+)
 def test_verifier_that_dies_proves_nothing(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
-    """After a verifier has died, the state counts neither as intact nor as damaged."""
+    """After a verifier has ended without a verdict, the state counts neither as intact nor as damaged."""
     store = closed_large_state(home).store
     fake_python(tmp_path / "python", script, monkeypatch)
 
     assert isinstance(home.loop.result_of(store.begin_verification), Unavailable)
     assert (None, True) == (store.open(), store.needs_verification)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("child", ["verifier", "backup"])
+def test_output_of_a_python_hook_changes_no_result(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, child: str
+) -> None:
+    """A hook prints to both streams of a child, more than a pipe holds and no valid text."""
+    store, ran = closed_large_state(home).store, tmp_path / "ran"
+    hook = f"import os; os.mkdir('{ran}'); print('monitoring is on', flush=True); os.write(2, bytes([255]) * 200_000)"
+    monkeypatch.setenv("PYTHONPATH", path_with_hook(tmp_path, hook))
+    if child == "verifier":
+        assert home.loop.result_of(store.begin_verification) is None
+    else:
+        with closing(CommitReader(store.data_path, None)) as reader, closing(BackupCopy(str(tmp_path))) as copy:
+            copy.append(Path(store.data_path).read_bytes())
+            expected, stream = b"".join(pack(reader)), bytearray()
+            wait_until(lambda: stream.extend(copy.read(len(stream))) or len(stream) >= len(expected), "the stream")
+        assert expected == stream
+    assert ran.exists()
+
+
+@pytest.mark.parametrize("filler", [b"\0", b"\xff"])
+def test_start_gives_lmdb_no_damaged_page(home: Home, filler: bytes) -> None:
+    """A page that has crashed LMDB cannot do so again: a start refuses the file unopened, or does not use that page."""
+    replica = Replica(home).bootstrap()
+    replica.put_many({b"key%d" % key: bytes(900) for key in range(6)})
+    replica.checkpoint()
+    replica.put(b"later", b"value")
+    replica.commit()
+    path, page_bytes, outcomes = Path(replica.store.data_path), os.sysconf("SC_PAGE_SIZE"), set()
+    intact = path.read_bytes()
+    for at in range(0, len(intact), page_bytes):
+        replica.store.close()
+        damaged = intact[:at] + filler * page_bytes + intact[at + page_bytes :]
+        path.write_bytes(damaged)
+        path.with_name("lock.mdb").write_bytes(filler * 8192)
+        try:
+            replica.reopen()
+        except Corruption:
+            assert (False, True) == (replica.store.is_open, damaged == path.read_bytes())
+            outcomes.add("refused")
+        else:
+            replica.commit()
+            replica.verify()
+            outcomes.add(replica.get(b"later"))
+    assert {"refused", b"value"} == outcomes
 
 
 def test_verifier_that_hangs_is_ended_with_its_replica(
@@ -109,10 +169,10 @@ def test_verifier_that_hangs_is_ended_with_its_replica(
 
 
 def test_verifier_ends_when_its_node_is_killed(tmp_path: Path) -> None:
-    """A verifier that is still busy exits as soon as nobody reads its output, so that restarts pile none up."""
+    """A verifier that is still busy exits as soon as nobody reads its channel, so that restarts pile none up."""
     os.mkfifo(tmp_path / "never written")
     command = [sys.executable, "-m", "raftcache.storage.lmdb.verify_checkpoint", str(tmp_path / "never written"), "00"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as child:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {CHANNEL_VARIABLE: "1"}) as child:
         assert child.stdout is not None
         child.stdout.close()
         try:
@@ -130,9 +190,8 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
     path, requests = replica.store.data_path, list[tuple[int, int, int]]()
     with closing(CommitReader(path, None)) as reader:
         meta = reader.meta
-    monkeypatch.setattr(os, "nice", lambda increment: 0)
     monkeypatch.setattr(os, "posix_fadvise", lambda _, *request: requests.append(request))
-    verify_checkpoint.main([path, meta.root.hex()])
+    verify_checkpoint.verdict_on(path, meta.root)
     step = verify_checkpoint.REQUEST_BYTES
     expected = [(at, step, os.POSIX_FADV_WILLNEED) for at in range(0, meta.page_count * meta.page_bytes, step)]
     assert len(expected) > 5
