@@ -58,7 +58,7 @@ def running_cluster() -> Iterator[list[dict[str, str]]]:
         with subprocess.Popen(command, cwd=directory, env=environment, stdout=subprocess.PIPE) as process:
             try:
                 assert process.stdout is not None
-                ready = process.stdout.readline()
+                ready = next((line for line in process.stdout if b"raftcache.dev-ready/" in line), None)
                 assert ready, "the cluster did not start"
                 yield json.loads(ready)["nodes"]
             finally:

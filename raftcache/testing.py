@@ -18,6 +18,7 @@ import raftcache
 TIMEOUT_SECONDS = 60.0
 """The timeout of the fixture's client. It is long, because machines that run tests are busy."""
 _DEV = (sys.executable, "-m", "raftcache.cli", "dev")
+_READY = b'{"schema": "raftcache.dev-ready/'
 
 
 class LocalCluster:
@@ -87,7 +88,8 @@ def _raftcache_nodes(
     ):
         try:
             assert dev.stdout is not None
-            ready = dev.stdout.readline()
+            # A Python hook, such as that of a monitoring tool, may print too.
+            ready = next((line[line.index(_READY) :] for line in dev.stdout if _READY in line), None)
             if not ready:
                 pytest.fail(f"the raftcache cluster did not start:\n{log.read_text()}", pytrace=False)
             started = json.loads(ready)

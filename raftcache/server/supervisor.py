@@ -2,9 +2,10 @@
 
     a node's environment        the host's settings as they were at the start, even if the file has changed since
              standard input     a pipe that closes when the supervisor exits; the node then stops cleanly
-             standard output    one line, when the node listens
+             standard output    discarded, because a Python hook may print anything
              standard error     the supervisor's, so that there is one log
              descriptor 3       a listening socket, on which the supervisor asks for /readyz and /metrics
+             descriptor 4       a pipe, to which the node writes when it listens
 
 Rules of this file:
 - A node that cannot start does not hold the others back. The supervisor gives up only if none has started.
@@ -38,6 +39,7 @@ from raftcache.telemetry.line_writer import StandardError
 from raftcache.telemetry.logging import EventLogger
 from raftcache.transport.local_node import ignore_report
 
+READY_DESCRIPTOR = 4
 BACKOFF_SECONDS_MIN = 0.25
 BACKOFF_SECONDS_MAX = 30.0
 """The longest delay before a node is restarted. A node that keeps failing then costs a thirtieth of a core."""
@@ -63,8 +65,8 @@ def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
 
 
 def follow_supervisor(stop: Callable[[], None]) -> None:
-    """Ties a node's process to its supervisor, the parent process that runs all nodes of the machine: calls `stop` when
-    the supervisor exits, and lets SIGALRM kill the process if its event loop stalls. The node calls it once it listens.
+    """Ties a node's process to its supervisor, the parent process that runs all nodes of the machine: reports that the
+    node listens, calls `stop` when the supervisor exits, and lets SIGALRM kill the process if its event loop stalls.
     """
     loop = asyncio.get_running_loop()
 
@@ -78,6 +80,8 @@ def follow_supervisor(stop: Callable[[], None]) -> None:
 
     loop.add_reader(0, on_orphaned)
     put_off_alarm()
+    with suppress(BrokenPipeError):  # The supervisor has exited already.
+        os.write(READY_DESCRIPTOR, b"\n")
 
 
 @dataclass(slots=True)
@@ -250,8 +254,8 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         ours, theirs = os.pipe()
 
-        def on_output() -> None:
-            if b"raftcache.ready" in os.read(ours, 4096) and node.pid is not None:
+        def on_listening() -> None:
+            if os.read(ours, 4096) and node.pid is not None:
                 node.listening_since_ns = self._clock.monotonic_ns()
                 node.first_start_ended.set()
 
@@ -259,8 +263,9 @@ class Supervisor:
             node.ended.clear()
             with new_node_socket() as private:
                 node.socket_address = private.getsockname()
-                node.pid = self._spawn(node.number, {0: lifeline, 1: theirs, NODE_DESCRIPTOR: private.fileno()})
-            loop.add_reader(ours, on_output)
+                descriptors = {0: lifeline, NODE_DESCRIPTOR: private.fileno(), READY_DESCRIPTOR: theirs}
+                node.pid = self._spawn(node.number, descriptors)
+            loop.add_reader(ours, on_listening)
             await node.ended.wait()
         finally:
             loop.remove_reader(ours)
@@ -271,7 +276,10 @@ class Supervisor:
         """Starts the child process of node `number`, and returns its pid. `descriptors` maps each file descriptor that
         the child gets to the supervisor's descriptor of that file.
         """
-        streams = [(os.POSIX_SPAWN_DUP2, ours, theirs) for theirs, ours in descriptors.items()]
+        streams = [
+            *((os.POSIX_SPAWN_DUP2, ours, theirs) for theirs, ours in descriptors.items()),
+            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+        ]
         command = [*self._command, str(number)]
         # SIGHUP would end a node that has no handler yet.
         return os.posix_spawn(command[0], command, self._environment, file_actions=streams, setsigmask=[signal.SIGHUP])

@@ -257,7 +257,8 @@ def test_a_waiting_step_logs_its_reason_only_when_it_changes(
     """A line for every attempt would hide the rest of the pod's log."""
     main = runpy.run_path(str(CHART / "files/reconcile.py"))["main"]
     results = [subprocess.CompletedProcess("", 4, "", reason) for reason in ("no pod", "no pod", "no user", "no user")]
-    results += [subprocess.CompletedProcess("", 0, '{"nodes": [], "jobs": []}')] * 2
+    output = '{"hook": "on"}\n{"schema": "raftcache.list/v1", "nodes": [], "jobs": []}\nthe hook is off\n'
+    results += [subprocess.CompletedProcess("", 0, output)] * 2
     monkeypatch.setattr(subprocess, "run", lambda *_, **__: results.pop(0))
     monkeypatch.setitem(main.__globals__, "RETRY_SECONDS", 0)
     with caplog.at_level("INFO"):

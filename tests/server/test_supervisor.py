@@ -16,6 +16,7 @@ from raftcache.server import supervisor
 
 async def stall():
     supervisor.STALL_SECONDS = 1
+    supervisor.READY_DESCRIPTOR = 1
     supervisor.follow_supervisor(print)
     signal.pause()
 
@@ -32,7 +33,7 @@ config = Config(node=NodeSection(name="h", processes=2, data_dir=data_dir), list
 host = supervisor.Supervisor(config, ["/bin/sh", "-c", script], lambda _: signal.raise_signal(signal.SIGTERM))
 print("clean" if asyncio.run(host.run()) else "failed", end="")
 """
-SERVES = "echo raftcache.ready; exec cat"
+SERVES = "echo >&4; exec cat"
 
 
 def supervise(data: Path, script: str, *, prelude: str = "") -> subprocess.CompletedProcess[str]:
@@ -61,8 +62,8 @@ def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Pa
 
 
 def test_a_host_whose_nodes_end_before_they_listen_has_failed(tmp_path: Path) -> None:
-    """A host fails if its nodes exit before they listen, whatever their exit code."""
-    assert "failed" == supervise(tmp_path, "exit 0").stdout
+    """A host fails if its nodes exit before they listen, whatever their exit code and their output."""
+    assert "failed" == supervise(tmp_path, "yes raftcache.ready | head -n 100000").stdout
 
 
 def test_a_node_that_ignores_the_stop_is_killed(tmp_path: Path) -> None:

@@ -144,7 +144,6 @@ def _run_supervised(host: "Config", number: int) -> None:
 
     def on_ready(addresses: "ListenAddresses") -> None:
         follow_supervisor(process.stop)
-        _announce_ready(addresses, None)
 
     gc.enable()
     hosted = HostedNode(host, number)

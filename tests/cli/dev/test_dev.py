@@ -22,6 +22,7 @@ from raftcache.cli.toolkit.output import note
 from tests.framework.cli.shell import SECONDS, Run, Shell, alive
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.ports import free_port
+from tests.framework.processes.python_hook import path_with_hook
 
 QUICK = ("--set", "raft.tick_ms=20ms")
 """A node that is alone need not wait for others before it leads."""
@@ -490,7 +491,7 @@ def test_a_cluster_with_access_control_starts_again_from_its_data(shell: Shell, 
 
 @pytest.mark.long
 def test_the_pytest_fixture_can_have_access_control(shell: Shell, tmp_path: Path) -> None:
-    """Its own client is signed in, and another one is refused."""
+    """Its own client is signed in, and another one is refused. What a Python hook prints does not disturb it."""
     program = """
         import pytest, raftcache
 
@@ -501,5 +502,6 @@ def test_the_pytest_fixture_can_have_access_control(shell: Shell, tmp_path: Path
     """
     (tmp_path / "test_closed.py").write_text(textwrap.dedent(program))
     command = [sys.executable, "-m", "pytest", "-q", "-o", "raftcache_auth=true", "--basetemp", str(tmp_path / "t")]
-    done = subprocess.run(command, cwd=tmp_path, env=shell.environ, capture_output=True, text=True, check=False)
+    environment = {**shell.environ, "PYTHONPATH": path_with_hook(tmp_path, "print('monitoring is on')")}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "1 passed" in done.stdout, done.stdout

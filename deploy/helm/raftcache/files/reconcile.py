@@ -57,7 +57,8 @@ def raftcache(*words: str) -> Document:
     done = subprocess.run(["raftcache", *words, "--output=json"], capture_output=True, text=True, check=False)
     if done.returncode:
         raise (NotReadyError if done.returncode in RETRY_EXIT_CODES else StepError)(done.stderr.strip())
-    document: Document = json.loads(done.stdout)
+    # A Python hook that a monitoring tool has injected into the pod may print before and after the document.
+    document: Document = json.JSONDecoder().raw_decode(done.stdout, done.stdout.index('{"schema": "raftcache.'))[0]
     if "description" in document:
         log.info(document["description"])
     return document
