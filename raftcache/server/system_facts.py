@@ -18,6 +18,7 @@ from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.load import section_fields, section_names, setting_of
 from raftcache.config.settings import Config, SettingType
 from raftcache.errors import Unavailable
+from raftcache.gateway.redis.lua.process import seccomp_problem
 from raftcache.node.admin.model import NodeExamination
 from raftcache.node.node import Node
 from raftcache.server.system import open_files
@@ -84,6 +85,7 @@ class FactsCollector:
         certificate expiry, and the disk that holds `directory`.
         """
         usage, notices = shutil.disk_usage(directory), self._certificates.notices()
+        listen = self._config.listen
         return NodeFacts(
             version=VERSION,
             build=BUILD,
@@ -102,6 +104,7 @@ class FactsCollector:
             memory_reserve_bytes=memory_reserve(self._memory.limit_bytes),
             certificates_end_ms=self._certificates.first_expiry_ms(),
             certificate_notices=notices["problems"] + notices["notices"],
+            seccomp_problem=seccomp_problem() if listen.redis or listen.redis_cluster else "",
         )
 
 

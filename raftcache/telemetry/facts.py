@@ -34,6 +34,8 @@ class NodeFacts:
     certificates_end_ms: int = 0
     """When the node's first certificate expires, in milliseconds since 1970; 0 without TLS."""
     certificate_notices: list[str] = field(default_factory=list)
+    seccomp_problem: str = ""
+    """Why the processes that run Lua scripts cannot be confined, or "" if they can or the node has no Redis port."""
     unreachable: list[str] = field(default_factory=list)
     """The ids of the cluster's nodes that this node has no connection to."""
 

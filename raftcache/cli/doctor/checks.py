@@ -167,8 +167,8 @@ def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields a warning or failure of `raftcache doctor` if a node has expiring certificates or unsafe settings, or runs
-    as plain Python instead of the faster compiled build.
+    """Yields a warning or failure of `raftcache doctor` if a node has expiring certificates or unsafe settings, cannot
+    confine Lua, or runs as plain Python instead of the faster compiled build.
     """
     settings = facts.settings
     for notice in facts.certificate_notices:
@@ -181,6 +181,10 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
         yield CheckResult(
             "config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second"
         )
+    if facts.seccomp_problem:
+        text = f"a bug in Lua would expose the node's files and memory: {facts.seccomp_problem}"
+        advice = "use Linux with seccomp on x86-64 or arm64, or grant the privilege `scripts` only to trusted users"
+        yield CheckResult("scripts", WARNING, text, advice)
     if facts.build != "compiled":
         text = "the interpreted build takes up to three times the CPU time"
         yield CheckResult("versions", WARNING, text, "install the compiled one; see `raftcache help install`")

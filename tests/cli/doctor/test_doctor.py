@@ -51,6 +51,7 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
         ({"memory_free_bytes": 1}, "limits", FAILURE),
         ({"certificate_notices": ["soon"], "certificates_end_ms": 2000}, "certificates", WARNING),
         ({"certificate_notices": ["over"], "certificates_end_ms": 999}, "certificates", FAILURE),
+        ({"seccomp_problem": "the kernel refuses"}, "scripts", WARNING),
         ({"build": "interpreted"}, "versions", WARNING),
         ({"unreachable": ["1"]}, "ports", FAILURE),
         ({"settings": SETTINGS | {"raft.tick_ms": 50}}, "config", FAILURE),

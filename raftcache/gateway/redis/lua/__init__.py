@@ -3,9 +3,10 @@
 - `interpreter`: queues the node's scripts, and serves their requests from the event loop.
 - `speculation`: runs many scripts in one round trip to the process, on predicted replies.
 - `child_process`: starts the process, and exchanges messages with it.
-- `process`: the program that the process runs.
+- `process`: the program that the process runs, and its seccomp filter.
 
-The process loads `sandbox.lua`, which defines what a script can access. `resp.lua` converts replies, `errors.lua` words
-errors as Redis does, and `predict.lua` predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua`, `bit.lua`
-and `struct.lua` are the libraries that Redis offers to scripts, and `binary.lua` converts numbers for two of them.
+The process loads `sandbox.lua`, which defines what a script can access. `compiler.lua` compiles scripts so that they
+avoid a memory bug of Lua. `resp.lua` converts replies, `errors.lua` words errors as Redis does, and `predict.lua`
+predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua`, `bit.lua` and `struct.lua` are the libraries that
+Redis offers to scripts, and `binary.lua` converts numbers for two of them.
 """

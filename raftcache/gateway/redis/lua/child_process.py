@@ -34,7 +34,7 @@ class LuaProcess:
         self._socket, theirs = socket.socketpair()
         with theirs:
             self._process = subprocess.Popen(
-                command, stdin=theirs.fileno(), stdout=theirs.fileno(), env=environment, start_new_session=True
+                command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=environment, start_new_session=True
             )
         self._end = weakref.finalize(self, _kill, self._process, self._socket)
         self._socket.setblocking(False)

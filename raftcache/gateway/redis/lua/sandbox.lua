@@ -16,6 +16,7 @@ end
 
 local errors = library("errors")
 local binary = library("binary")
+local compile = library("compiler")
 local predict = library("predict")
 local resp = library("resp")
 local EXIT_NO_MEMORY = 3
@@ -197,6 +198,7 @@ for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math n
 end
 getmetatable("").__metatable = false
 
+-- `load` runs script code inside the compiler, whose data the garbage collector can then free (CVE-2025-49844).
 local MISSING_GLOBALS = { load = true }
 for owner, name in ([[redis.acl_check_cmd cjson.new cjson.decode_invalid_numbers
   cjson.decode_max_depth cjson.encode_invalid_numbers cjson.encode_keep_buffer cjson.encode_max_depth
@@ -211,11 +213,6 @@ function math.randomseed(...)
   if problem then errors.raise(problem) end
   seeded = seeded or math.random(2 ^ 30) -- The seed for the next script, which this one must not choose.
   randomseed(...)
-end
-
--- Lua does not verify bytecode, which begins with ESC. The leading space turns bytecode into a syntax error.
-local function compile(text, name)
-  return loadstring(" " .. text, name)
 end
 
 function shared.loadstring(...)

@@ -4,6 +4,7 @@ import os
 import random
 import resource
 import signal
+import subprocess
 import sys
 from dataclasses import replace
 from itertools import count
@@ -14,6 +15,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired
+from raftcache.gateway.redis.lua import process
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
 from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, Wire, script
@@ -83,6 +85,15 @@ def test_a_script_cannot_escape_the_sandbox(wire: Wire) -> None:
     assert "nested more than 100 deep" in wire.call(script("local t = {} t[1] = t t[2] = t return t"))
     assert wire.call(script("xpcall()")).startswith("ERR sandbox:"), "an error must not show a path"
     assert "stack overflow" in wire.call(script("local function f() f() end f()"))
+
+
+@pytest.mark.parametrize("result", ["...", "arg"])
+@pytest.mark.parametrize("form", ["{}", "return loadstring([[{}]])()"])
+def test_missing_arguments_do_not_overrun_the_stack(wire: Wire, form: str, result: str) -> None:
+    """This is CVE-2014-5461: a function with many parameters and `...` is called on the small stack of a coroutine."""
+    wide = f"function({'p, ' * 190}...) return {result} end"
+    source = f"for _ = 1, 200 do coroutine.wrap({wide})() end collectgarbage() return 1"
+    assert 1 == wire.call(script(form.format(source)))
 
 
 def test_a_script_leaves_nothing_for_the_next(wire: Wire) -> None:
@@ -194,7 +205,48 @@ def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.Monkey
     pid = child._process.pid
     inherits = b"CANARY" in Path(f"/proc/{pid}/environ").read_bytes()
     assert (False, (0, 0)) == (inherits, resource.prlimit(pid, resource.RLIMIT_NOFILE))
+    assert os.devnull == os.readlink(f"/proc/{pid}/fd/2")
+    assert seccomp_filters(os.getpid()) + 1 == seccomp_filters(pid)
     child.end()
+
+
+def seccomp_filters(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/status").read_text().partition("Seccomp_filters:")[2].split()[0])
+
+
+EXPLOIT = """
+import ctypes, os, runpy, socket, sys
+process, parent, libc = runpy.run_path(sys.argv[1]), os.getppid(), ctypes.CDLL(None)
+system = os.uname()
+process["confine"]()
+for attempt in "os.unlink('data')", "os.truncate('data', 0)", "open('data')", "os.kill(parent, 0)", "socket.socket()", "os.fork()":
+    try:
+        eval(attempt)
+        print(attempt)
+    except PermissionError:
+        pass
+print(libc.process_vm_readv(parent, None, None, None, None, None))
+os.uname = lambda: system
+print(process["seccomp_problem"]())
+"""
+
+
+@pytest.mark.slow
+def test_confined_process_reaches_no_file_and_no_other_process(tmp_path: Path) -> None:
+    """Python code stands in for an exploit. It cannot add a filter either, so it also sees what `doctor` would report."""
+    (tmp_path / "data").touch()
+    output = subprocess.check_output([sys.executable, "-IS", "-c", EXPLOIT, process.__file__], cwd=tmp_path, text=True)
+    assert ["-1", "the kernel refuses seccomp filters (Operation not permitted)"] == output.splitlines()
+
+
+@pytest.mark.slow
+def test_output_at_the_start_of_the_process_is_no_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A wrapper around Python, or a preloaded library, may print."""
+    wrapper = tmp_path / "python"
+    wrapper.write_text(f'#!/bin/sh\necho monitoring is on\nexec "{sys.executable}" "$@"\n')
+    wrapper.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(wrapper))
+    assert 1 == RedisServers().connect().call(script("return 1"))
 
 
 def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
