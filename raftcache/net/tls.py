@@ -16,6 +16,7 @@ Rules of this file:
 
 from __future__ import annotations
 
+import ctypes
 import os
 import ssl
 from collections.abc import Sequence
@@ -109,8 +110,11 @@ class ClientPortTls:
         """Loads the private key and the certificate chain into `context`. Python's `ssl` reads them only from files, so
         they pass through a file that exists only in memory.
         """
-        # OpenSSL's binding reads chains and keys from files only. This one exists in memory alone.
-        file = os.memfd_create("client-port-certificate", os.MFD_CLOEXEC)
+        # Pythons that are built for old C libraries, such as conda's, lack `os.memfd_create`.
+        close_on_exec = 1
+        file = ctypes.CDLL(None, use_errno=True).memfd_create(b"client-port-certificate", close_on_exec)
+        if file < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         try:
             with os.fdopen(file, "wb", closefd=False) as writer:
                 writer.write(self.private_key + b"\n" + self.certificate_chain)

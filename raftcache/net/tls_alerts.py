@@ -9,7 +9,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 
-NOT_TLS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
+NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
 """The reasons that OpenSSL reports when the other side speaks some other protocol than TLS."""
 
 

@@ -364,6 +364,13 @@ def test_client_port_is_mutual_and_speaks_h2(directory: Path) -> None:
         handshake(accept, dial, "elsewhere.example")
 
 
+def test_client_port_works_on_a_python_without_memfd_create(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Pythons of conda lack that function."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    accept = load_client_port_tls(files(directory, "node-one")).context()
+    handshake(accept, unchecked_dial(files(directory, "client-tool", authority=directory)), "localhost")
+
+
 def test_client_port_refuses_strangers(directory: Path, strangers: Path) -> None:
     """A client's certificate must be of the configured authority, unless anybody is to connect."""
     dial = unchecked_dial(files(strangers, "node-one", authority=directory))

@@ -53,7 +53,7 @@ def test_another_process_with_the_same_number_is_never_signalled(
 ) -> None:
     """A process that reuses the pid, after a reboot or a wraparound, is never signalled."""
     if not pidfd:
-        monkeypatch.delattr(os, "pidfd_open")
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
     known = identity_of(child.pid)
     assert known is not None
     earlier = replace(known, started="long ago")
