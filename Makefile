@@ -57,8 +57,8 @@ check: setup ## Run everything that CI runs (half an hour).
 setup: $(STAMP) ## Create .venv and install the project. The other targets do this first.
 	@:
 
-# Dependencies are locked with hashes, so no other project's release can break the tests. NEWEST=1 ignores the lock.
-LOCK := $(if $(NEWEST),,requirements/dev.txt)
+# Dependencies are locked with hashes, so no other project's release can break the tests. NEWEST=1 and OLDEST=1 ignore the lock.
+LOCK := $(if $(NEWEST)$(OLDEST),,requirements/dev.txt)
 
 # This depends only on files, so every other target can depend on it at no cost.
 # uv writes bytecode only with --compile. Without it, every process starts slowly where PYTHONDONTWRITEBYTECODE is set.
@@ -67,6 +67,11 @@ $(STAMP): pyproject.toml $(LOCK)
 	@echo "setup: installing with $(if $(UV),uv,pip (the first time takes a minute))"
 ifdef NEWEST
 	@PIP_UPGRADE_STRATEGY=eager $(PIP) install --compile --upgrade -e '.[dev]'
+else ifdef OLDEST
+	@$(PIP) install 'uv>=0.9,<1'  # pip cannot choose the lowest versions
+	@$(BIN)/uv pip install --quiet --python $(BIN)/python --compile --resolution lowest-direct --only-binary :all: \
+		--all-extras -r pyproject.toml
+	@$(PIP) install --no-deps --no-build-isolation -e .
 else
 	@$(PIP) install --compile --require-hashes -r $(LOCK)
 	@$(PIP) install --no-deps --no-build-isolation -e .
@@ -306,7 +311,12 @@ newest: ## Run the quick tests with the newest dependencies that pyproject.toml 
 	@rm -f .venv-newest/.installed
 	@$(MAKE) VENV=.venv-newest NEWEST=1 test
 
-upgrade: setup ## Move the lock files to those newest versions.
+# Only Python 3.11 has wheels of all the oldest versions. A later Python gets the oldest ones that have wheels for it.
+oldest: ## Run the quick tests with the oldest dependencies that pyproject.toml allows.
+	@[ .venv-oldest/.installed -nt pyproject.toml ] || rm -rf .venv-oldest
+	@PYTHON=$${PYTHON:-python3.11} $(MAKE) VENV=.venv-oldest OLDEST=1 test
+
+upgrade: setup ## Move the lock files to the newest versions.
 	@scripts/upgrade_locks.sh $(BIN)/python
 
 clean: ## Remove .venv, builds and caches.
