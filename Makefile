@@ -1,7 +1,7 @@
 # Every command that a person or CI runs on this project. `make` alone lists them; the comment above a target shows its variables.
 # Recipes that need more than a few lines of shell are in scripts/.
 #
-# PYTHON=/path/to/python3.12 make setup     chooses the interpreter (3.11 to 3.13)
+# PYTHON=/path/to/python3.12 make setup     chooses the interpreter (3.11 to 3.14)
 # UV= make setup                            installs with pip even if uv is installed
 # PYTEST_ARGS="-k vote -x" make test        passes arguments to pytest
 # make sim NATIVE=1                         runs the compiled build; so do demo and jepsen. NATIVE=0 runs a benchmark interpreted

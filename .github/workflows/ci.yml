@@ -26,7 +26,7 @@ jobs:
         with:
           # The last one is the default, and `make other-python` finds the other.
           python-version: |
-            3.13
+            3.14
             3.11
       - name: Install the system packages
         run: |

@@ -5,6 +5,7 @@ cluster.
 import functools
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
@@ -24,6 +25,14 @@ from raftcache.client.model.expiry import Duration, to_milliseconds
 from raftcache.client.sync_client import Client
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.errors import InvalidRequest, RaftCacheError
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    # An annotation may name a class that is defined later, or imported only for type checkers.
+    _signature_of = functools.partial(inspect.signature, annotation_format=Format.STRING)
+else:
+    _signature_of = inspect.signature
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -190,7 +199,7 @@ class _FunctionCache:
     ) -> None:
         self._function = function
         self._name = f"{function.__module__}.{getattr(function, '__qualname__', type(function).__name__)}"
-        self._signature = inspect.signature(function)
+        self._signature = _signature_of(function)
         self._policy = policy
         self._key_of = key_of
         self._tags = tags if callable(tags) else [KeyTemplate(tag) for tag in _tag_list(tags)]

@@ -310,3 +310,14 @@ def test_other_programs_and_closures_get_their_own_results(python: Callable[...,
     assert "first acme 1" == python("first", "shop/prices.py")
     python("first", "shop/prices.py", "invalidate")
     assert "second other 4" == python("second", "shop/prices.py", tenant="other")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier Pythons evaluate annotations at once")
+def test_annotations_are_not_evaluated(client: Client) -> None:
+    """They may name a class that only type checkers import."""
+
+    @cached(client, ttl=HOUR, fail_open=False)
+    def double(number: Undefined) -> int:  # noqa: F821 - that is the point
+        return 2 * number
+
+    assert 4 == double(2)

@@ -1,6 +1,7 @@
 """Both clients, by either transport, when connections or nodes fall silent, and when a leader is merely slow."""
 
 import asyncio
+import inspect
 import socket
 import threading
 import uuid
@@ -33,7 +34,7 @@ FAILURES_MAX = 6
 
 async def do(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     """Calls a method of either client, without blocking the loop."""
-    if asyncio.iscoroutinefunction(method):
+    if inspect.iscoroutinefunction(method):
         return await method(*arguments, **options)
     return await asyncio.to_thread(method, *arguments, **options)
 
