@@ -149,7 +149,7 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         if driver is not None and driver.process_id == os.getpid() and driver.loop is asyncio.get_running_loop():
             await driver.close()
         elif driver is not None and driver.core.cache is not None:
-            await asyncio.to_thread(driver.core.cache.close)
+            await asyncio.shield(asyncio.to_thread(driver.core.cache.close))
 
     async def __aenter__(self) -> Self:
         """Returns the client itself, which is closed at the end of the `async with` block."""

@@ -1,5 +1,8 @@
 """Performs the steps of flows (see `flows.steps`) in the caller's asyncio task. It decides nothing, and its transport
 makes the calls.
+
+AnyIO, and so FastAPI, cancels a task again at every `await`, also in a `finally` block. Cleanup that has to wait
+therefore runs in a task of its own.
 """
 
 import asyncio
@@ -16,6 +19,8 @@ from raftcache.client.flows.steps import (
     Flow,
     ParallelCalls,
     Pause,
+    Shielded,
+    Step,
     WaitFor,
 )
 from raftcache.client.flows.unary import close_sessions, run_operation
@@ -27,6 +32,9 @@ from raftcache.client.sync_driver import new_core
 from raftcache.client.transport.async_transport import AsyncTransport
 
 T = TypeVar("T")
+
+LINGER_SECONDS = 1.0
+"""How long a shielded task may delay a cancellation, or the closing of the client. It is many times what a write takes."""
 
 
 class AsyncDriver:
@@ -40,6 +48,9 @@ class AsyncDriver:
         self.loop = loop
         self.transport = _transport_class(options)(options, loop)
         self.refreshes = RefreshTasks()
+        self._shielded: set[asyncio.Task[Any]] = set()
+        """The tasks of the `Shielded` steps that are running. They may outlive their callers, so no TaskGroup owns them."""
+        self._closing: asyncio.Task[None] | None = None
 
     async def run(self, flow: Flow[T]) -> T:
         """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
@@ -71,7 +82,15 @@ class AsyncDriver:
         """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
         which ends the calls in flight. Background refreshes get some time to finish first. It may be called again.
         """
+        if self._closing is None:
+            self._closing = self.loop.create_task(self._close(), name="raftcache-close")
+        await _await_shielded(self._closing)
+
+    async def _close(self) -> None:
+        """Closes the client, after the releases that still need its connections."""
         await self.refreshes.close()
+        if self._shielded:
+            await asyncio.wait(self._shielded, timeout=LINGER_SECONDS)
         core = self.core
         if core.cache is not None:
             await asyncio.to_thread(core.cache.close)
@@ -80,10 +99,8 @@ class AsyncDriver:
         core.closed = True
         await self.transport.close()
 
-    async def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
-        """Performs one I/O action that the client's logic has asked for: a request, several parallel requests, a pause,
-        or a wait for an event. Returns the responses or failures of requests, and None after a wait.
-        """
+    async def _run_step(self, step: Step) -> Any:
+        """Performs one step of a flow, and returns what `flows.steps` lists for it."""
         match step:
             case ClientCall():
                 return await self._call(step)
@@ -101,6 +118,11 @@ class AsyncDriver:
                         await cast(asyncio.Event, waiter).wait()
                 except TimeoutError:
                     pass
+            case Shielded(flow):
+                shielded = self.loop.create_task(self.run(flow), name="raftcache-shielded")
+                self._shielded.add(shielded)
+                shielded.add_done_callback(self._shielded.discard)
+                return await _await_shielded(shielded)
         return None
 
     async def _call(self, call: ClientCall) -> Any:
@@ -140,6 +162,24 @@ class AsyncDriver:
 
         # A TaskGroup would slow down every write for the sake of the few slow ones. `_call` cancels this task.
         checkers.append(self.loop.create_task(check(), name="raftcache-recheck"))
+
+
+async def _await_shielded(task: asyncio.Task[T]) -> T:
+    """Returns the result of `task`. If the caller is cancelled, the task goes on, and the caller still waits up to
+    `LINGER_SECONDS` for it, because the event loop may end with the caller.
+    """
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        # Nobody is left to receive an error, and asyncio logs one that was never retrieved.
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        loop = task.get_loop()
+        deadline = loop.time() + LINGER_SECONDS
+        while not task.done() and loop.time() < deadline:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task], timeout=deadline - loop.time())
+        raise
+    return task.result()
 
 
 def _transport_class(options: ClientOptions) -> type[AsyncTransport]:

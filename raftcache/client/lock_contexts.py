@@ -18,7 +18,6 @@ from contextlib import (
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
-    suppress,
 )
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -34,16 +33,10 @@ from raftcache.client.model.keys import encode_key
 from raftcache.client.model.options import DEFAULT_LEASE_TTL
 from raftcache.client.model.results import Holder
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.errors import RaftCacheError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Held = TypeVar("Held", bound=Lease[Any])
-
-LINGER_SECONDS = 1.0
-"""How long a cancelled task still waits for the response to its lock or lease request, so that it can revoke the grant.
-It is many times what a write takes, and the most that an outage delays a cancellation.
-"""
 
 _HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raftcache_held_locks", default=())
 """The locks that were acquired in this context, each with its thread or task. Some may have been released since."""
@@ -209,7 +202,7 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
         held = self._new_lease(driver.core, asyncio.Event())
         try:
             with _forbid_reentry(held, asyncio.current_task()):
-                await _request_grant(driver, held)
+                await driver.run(held.grant_flow())
                 await driver.run(held.acquire_flow())
             # A TaskGroup would wrap what the caller's block raises.
             keeper = driver.loop.create_task(driver.run(held.keep_alive_flow()), name="raftcache-keep-alive")
@@ -294,20 +287,6 @@ def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
             )
     if inspect.iscoroutinefunction(function) != is_async:
         raise TypeError(f"{function!r}: decorate `def` with a Client, and `async def` with an AsyncClient")
-
-
-async def _request_grant(driver: AsyncDriver, held: Lease[Any]) -> None:
-    """Requests a lease or lock. If the task is cancelled, it waits up to `LINGER_SECONDS` for the response, because a
-    grant that nobody revokes blocks the lock for a whole TTL.
-    """
-    asking = driver.loop.create_task(driver.run(held.grant_flow()), name="raftcache-grant")
-    try:
-        await asyncio.wait([asking])
-    except asyncio.CancelledError:
-        with suppress(TimeoutError, RaftCacheError):
-            await asyncio.wait_for(asking, LINGER_SECONDS)
-        raise
-    asking.result()
 
 
 class Election:

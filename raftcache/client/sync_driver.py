@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, RunFlow, WaitFor
+from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, RunFlow, Shielded, Step, WaitFor
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
@@ -195,10 +195,8 @@ class SyncDriver:
         core.closed = True
         self.transport.close()
 
-    def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
-        """Performs one I/O action that the client's logic has asked for: a request, several parallel requests, a pause,
-        or a wait for an event. Returns the responses or failures of requests, and None after a wait.
-        """
+    def _run_step(self, step: Step) -> Any:
+        """Performs one step of a flow, and returns what `flows.steps` lists for it."""
         match step:
             case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]
@@ -208,6 +206,8 @@ class SyncDriver:
                 time.sleep(seconds)
             case WaitFor(waiter, seconds):
                 cast(Event, waiter).wait(seconds)
+            case Shielded(flow):
+                return self.run(flow)
             case ClientCall():
                 return self.transport.call(step, self.run)
         return None

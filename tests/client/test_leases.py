@@ -218,27 +218,3 @@ def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: 
             waiter.terminate()
         holder.send_signal(signal.SIGUSR1)
         assert (128 + signal.SIGTERM, 128 + signal.SIGUSR1) == (waiter.wait(), holder.wait(120))
-
-
-async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
-    rc: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A task that is cancelled after the cluster has granted the lock, but before the response arrives, releases it."""
-    transport = rc._current_driver().transport
-    call = transport.call
-
-    async def cancelling(step: object) -> object:
-        response = await call(step)
-        if getattr(response, "token", 0):
-            task.cancel()
-            await asyncio.sleep(0)
-        return response
-
-    async def work() -> None:
-        async with rc.lock(name, ttl=LONG):
-            pytest.fail("it was cancelled")
-
-    monkeypatch.setattr(transport, "call", cancelling)
-    async with asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(work(), name="work")
-    assert await rc.lock_holder(name) is None

@@ -38,7 +38,7 @@ from typing import Any, TypeVar
 from raftcache.client.caching.cache_keys import CallKey
 from raftcache.client.flows.calls import get_many, grant_lease, revoke_lease
 from raftcache.client.flows.retry import ClientCore
-from raftcache.client.flows.steps import Flow, Pause
+from raftcache.client.flows.steps import Flow, Pause, shielded
 from raftcache.client.flows.unary import run_operation
 from raftcache.client.model import ops, when
 from raftcache.client.model.codecs import Codec
@@ -158,14 +158,10 @@ class CachedCall:
         self._tag_keys = sorted({tag_key(tag, prefix) for tag in tags})
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
         self._claim: ComputeClaim | None = None
-        self._claim_lease = 0
-        """The id of the lease under which this caller has, or may have, written its claim to compute the result; 0 if
-        there is none.
-        """
-        self._leased_tags: list[tuple[int, ops.Operation[Any]]] = []
-        """For each tag token that this caller may have created: its lease, and the operation that detaches it from the
-        lease.
-        """
+        self._leases: dict[bytes, int] = {}
+        """The lease of each key that this caller may have created: first its claim, then the tokens of tags."""
+        self._detach_operations: dict[bytes, ops.Operation[Any]] = {}
+        """For each of those tokens, the operation that detaches it from its lease."""
         self._awaited_claims: set[int] = set()
         """The revisions of other callers' claims that this call has waited for, to count their computations."""
 
@@ -232,12 +228,9 @@ class CachedCall:
         caller may compute it. Errors are ignored, because that right expires by itself.
         """
         self._claim = None
-        with suppress(RaftCacheError):
-            if self._claim_lease:
-                yield from self._send(revoke_lease, self._claim_lease)
-            for lease, detach in self._leased_tags:
-                yield from self._run(detach)
-                yield from self._send(revoke_lease, lease)
+        if self._leases:
+            with suppress(RaftCacheError):
+                yield from shielded(self._revoke_leases())
 
     def invalidate(self) -> Flow[None]:
         """Deletes the cached result, and keeps a running computation from storing its own. It uses two deletes and no
@@ -303,10 +296,8 @@ class CachedCall:
             when.revision(found.key) == (0 if found.entry is None else found.entry.revision),
             when.revision(self._claim_key) == (0 if held is None else held.revision),
         ]
-        self._claim_lease = self._claim_lease or (yield from self._grant_lease(self._claim_key))
-        put = ops.put(
-            self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS, lease=self._claim_lease
-        )
+        lease = yield from self._lease_for(self._claim_key)
+        put = ops.put(self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS, lease=lease)
         taken = yield from self._run(ops.txn(unchanged, [put]))
         if taken:
             self._claim = ComputeClaim(
@@ -327,22 +318,35 @@ class CachedCall:
         for key, entry in zip(self._tag_keys, entries, strict=True):
             token, current = os.urandom(TOKEN_BYTES), entry
             if current is None:
-                lease = yield from self._grant_lease(key)
-                self._leased_tags.append((lease, ops.cas(key, token, token, ttl=ttl)))
+                lease = yield from self._lease_for(key)
+                self._detach_operations[key] = ops.cas(key, token, token, ttl=ttl)
                 current = (yield from self._run(ops.cas(key, None, token, ttl=ttl, lease=lease))).current
             if current is not None and current.ttl < needed:
                 yield from self._run(ops.touch(key, ttl))
             tokens.append(token if current is None else current.value)
         return tokens
 
-    def _grant_lease(self, key: bytes) -> Flow[int]:
-        """Grants a lease for `key` and returns its id. The lease keeps that bookkeeping key from being evicted while
-        this caller computes a result.
+    def _lease_for(self, key: bytes) -> Flow[int]:
+        """Returns the id of the lease for `key`, which is granted on first use. It keeps that key from being evicted
+        while this caller computes a result.
 
         It outlasts the longest wait for other callers and an overdue computation after it.
         """
         ttl = (COMPUTATIONS_AWAITED_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
-        return self._send(grant_lease, key, min(ttl, TTL_SECONDS_MAX))
+
+        def grant() -> Flow[None]:
+            self._leases[key] = yield from self._send(grant_lease, key, min(ttl, TTL_SECONDS_MAX))
+
+        if key not in self._leases:
+            yield from shielded(grant())
+        return self._leases[key]
+
+    def _revoke_leases(self) -> Flow[None]:
+        """Revokes this caller's leases, which deletes its claim. The tokens of tags stay."""
+        for key, lease in list(self._leases.items()):
+            if key in self._detach_operations:
+                yield from self._run(self._detach_operations[key])
+            yield from self._send(revoke_lease, lease)
 
     def _run(self, operation: ops.Operation[T]) -> Flow[T]:
         """Runs one operation under the circuit breaker and returns its result. A read is linearizable."""

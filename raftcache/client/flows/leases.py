@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
 from raftcache.client.flows.retry import ClientCore, RetryState
-from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor
+from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor, shielded
 from raftcache.client.flows.unary import send_with_retries
 from raftcache.client.model.arguments import check_integer, check_seconds
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded, LockHeld, LockLost
@@ -147,12 +147,17 @@ class Lease(Generic[Signal]):
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended{why}") from self._refusal
 
     def grant_flow(self) -> Flow[None]:
-        """Requests the lease from the cluster and stores its id. If the caller stops before the response arrives, a
-        granted lease cannot be revoked and must expire.
+        """Requests the lease or lock from the cluster. If the response arrives after a cancelled caller has left, the
+        grant is revoked, because it would block a lock for a whole TTL.
         """
-        self._renewed_at = self._now()
-        request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
-        self.id = (yield from self._send(request, exactly_once=True)).lease
+
+        def grant() -> Flow[None]:
+            self._renewed_at = self._now()
+            yield from self._request_grant()
+            if self._lost.is_set():
+                yield from self._revoke()
+
+        return shielded(grant())
 
     def acquire_flow(self) -> Flow[None]:
         """Makes the granted lease ready for its `with` block, by renewing it if the grant was slow. Raises:
@@ -191,6 +196,15 @@ class Lease(Generic[Signal]):
         `with` block. Errors are ignored, because the lease expires by itself.
         """
         self._lost.set()
+        yield from shielded(self._revoke())
+
+    def _request_grant(self) -> Flow[None]:
+        """Requests the lease and stores its id."""
+        request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
+        self.id = (yield from self._send(request, exactly_once=True)).lease
+
+    def _revoke(self) -> Flow[None]:
+        """Revokes the lease if it was granted, and ignores errors."""
         if self.id:
             with suppress(RaftCacheError):
                 yield from self._send(lease_pb2.RevokeLeaseRequest(lease=self.id))
@@ -293,11 +307,10 @@ class Lock(Lease[Signal]):
                     raise
         self.ensure()
 
-    def grant_flow(self) -> Flow[None]:
+    def _request_grant(self) -> Flow[None]:
         """Requests the lock from the cluster. The client gets the lock if it is free, and otherwise joins its queue,
         unless it will not wait.
         """
-        self._renewed_at = self._now()
         request = lease_pb2.LockRequest(name=self._key, ttl_ms=self._ttl_ms, value=self._value, if_free=self._wait <= 0)
         self._on_response((yield from self._send(request, exactly_once=True)))
 

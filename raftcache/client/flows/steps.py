@@ -6,9 +6,10 @@ A *flow* is a generator. It yields a step; the driver performs it and sends the 
     ParallelCalls   several requests at once          -> a list of these, in the same order
     Pause           a delay                           -> None
     WaitFor         a wait for an event, with timeout -> None
+    Shielded        a flow that outlasts cancellation -> what that flow returns
 
 The caller gets what the flow returns or raises. Flows never block, and drivers never decide: any driver that performs
-these four steps is a complete client.
+these five steps is a complete client.
 """
 
 from collections.abc import Callable, Generator
@@ -17,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 from raftcache.client.flows.tracing import current_traceparent
 from raftcache.client.model.ops import UnaryMethod
+from raftcache.errors import RaftCacheError
 
 T = TypeVar("T")
 
@@ -103,10 +105,34 @@ class WaitFor:
     seconds: float
 
 
-Step = ClientCall | ParallelCalls | Pause | WaitFor
+@dataclass(slots=True)
+class Shielded:
+    """An instruction to run `flow` to its end, even if the caller's task is cancelled. `shielded` makes it."""
+
+    flow: "Flow[RaftCacheError | None]"
+
+
+Step = ClientCall | ParallelCalls | Pause | WaitFor | Shielded
 Flow = Generator[Step, Any, T]
 """A generator that yields I/O steps to a driver, receives their results, and returns the result of a client call."""
 
 
 RunFlow = Callable[[Flow[bool]], bool]
 """A function that runs the flow made by a call's `recheck`, and returns whether the call should keep waiting."""
+
+
+def shielded(flow: Flow[None]) -> Flow[None]:
+    """Runs `flow` to its end, even if the caller's task is cancelled. Use it to acquire or release what others wait for.
+
+    A cancelled caller is not resumed, so `flow` itself must record what it has acquired.
+    """
+
+    def returning_error() -> Flow[RaftCacheError | None]:
+        try:
+            yield from flow
+        except RaftCacheError as error:
+            return error
+        return None
+
+    if (failure := (yield Shielded(returning_error()))) is not None:
+        raise failure

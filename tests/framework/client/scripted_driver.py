@@ -14,7 +14,16 @@ from typing import Any, TypeVar
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, ClientCall, Flow, ParallelCalls, Pause, Step, WaitFor
+from raftcache.client.flows.steps import (
+    RECHECK_AFTER_SECONDS,
+    ClientCall,
+    Flow,
+    ParallelCalls,
+    Pause,
+    Shielded,
+    Step,
+    WaitFor,
+)
 from raftcache.client.model.ops import OPEN_SESSION, SHARD_MAP
 from raftcache.client.model.options import ClientOptions
 from raftcache.errors import RaftCacheError
@@ -124,6 +133,8 @@ class Scripted:
             case Pause(seconds):
                 self.pauses.append(seconds)
                 self.clock.advance_ns(int(seconds * 1e9))
+            case Shielded(flow):
+                return self.run(flow)
             case WaitFor(waiter, seconds):
                 self.on_wait()
                 if not waiter.is_set():
