@@ -73,7 +73,7 @@ _HEADER = Struct(">16s16sd?")
 """The header of a stored result: its variant, its fingerprint, the final seconds of the TTL in which it is stale, and
 whether it is None. The encoded value follows.
 """
-_FORMAT = b"raftcache memo 2"
+_FORMAT = b"raftcache memo 3"
 """The version of the format of stored results. It goes into their fingerprint, so that results of another format are
 misses.
 """

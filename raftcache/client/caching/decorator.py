@@ -111,6 +111,8 @@ def cached(
     - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the
       function's name with all arguments. `function.invalidate(...)` deletes one result, `client.invalidate_tag` all
       with a tag.
+    - `codec`: how results are stored. A call raises `TypeError` if its result would not come back equal, as a tuple or
+      a dict with integer keys would not from JSON.
     - `compute_timeout`: after this time another caller computes, too. Nobody waits longer than twice this.
     - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a
       timeout, calls do not wait for the cluster until a probe succeeds: they call the function, or raise
@@ -325,7 +327,7 @@ class _FunctionCache:
         Raises: `RuntimeError` if the arguments were modified meanwhile, so that the result may belong to another key.
         """
         self._repeat_call(core, request)
-        yield from cached_call.store(None if result is None else self._policy.codec.encode(result))
+        yield from cached_call.store(None if result is None else codecs.round_trip(self._policy.codec, result)[0])
 
     def _is_backing_off(self, core: ClientCore, cached_call: CachedCall) -> bool:
         """Returns whether a background refresh of this call's result has failed too recently to start another."""
@@ -359,10 +361,9 @@ class _FunctionCache:
         """Stores a computed result, and returns it encoded and decoded again. So the caller that computed it gets the
         same value as those that hit the cache.
         """
-        codec, data = self._policy.codec, None
+        data = None
         if result is not None:
-            data = codec.encode(result)
-            result = codec.decode(data)
+            data, result = codecs.round_trip(self._policy.codec, result)
         yield from self._with_fail_open(cached_call.store(data))
         return result
 

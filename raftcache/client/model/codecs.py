@@ -11,6 +11,7 @@ that reads it.
 
 import hmac
 import json
+import math
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -42,6 +43,41 @@ class Codec:
     """Converts an object to bytes."""
     decode: Callable[[bytes], Any]
     """Converts bytes to an object. It must raise `ValueError` for bytes that it cannot read."""
+    trusted: bool = False
+    """Whether `cached` skips its check that a result comes back equal. Set it for objects that `==` cannot compare."""
+
+
+def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
+    """Returns `value` encoded, and decoded again. Raises: `TypeError` with advice if it does not come back equal."""
+    advice = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` takes most objects"
+    try:
+        data = codec.encode(value)
+        decoded = codec.decode(data)
+        if not codec.trusted:
+            _check_equal(value, decoded)
+    except (TypeError, ValueError, OverflowError) as error:
+        if codec.trusted:
+            raise
+        raise TypeError(f"the codec {codec.name} cannot keep this result ({error}): {advice}") from error
+    return data, decoded
+
+
+def _check_equal(value: Any, decoded: Any) -> None:
+    """Raises a `ValueError` that names the first difference by type, since values may be secret. NaN equals NaN."""
+    if value == decoded or all(isinstance(each, float) and math.isnan(each) for each in (value, decoded)):
+        return
+    if isinstance(value, dict) and isinstance(decoded, dict) and len(value) >= len(decoded):
+        for key, item in value.items():
+            if key not in decoded:
+                raise ValueError(f"a dict key of type {type(key).__name__} would not come back")
+            _check_equal(item, decoded[key])
+    elif isinstance(value, list) and isinstance(decoded, list) and len(value) == len(decoded):
+        for pair in zip(value, decoded, strict=True):
+            _check_equal(*pair)
+    else:
+        raise ValueError(
+            f"a value of type {type(value).__name__} would come back as an unequal {type(decoded).__name__}"
+        )
 
 
 def signed_pickle(secret: bytes, *older: bytes) -> Codec:
@@ -70,7 +106,7 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
         except (AttributeError, ImportError, TypeError) as error:
             raise ValueError(f"the value's class is gone or has changed: {error}") from error
 
-    return Codec("signed pickle", encode, decode)
+    return Codec("signed pickle", encode, decode, trusted=True)
 
 
 def _signature(secret: bytes, data: bytes) -> bytes:

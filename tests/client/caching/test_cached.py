@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import math
 import subprocess
 import sys
 import uuid
@@ -135,6 +136,39 @@ def test_a_function_that_raises_leaves_nothing(client: Client, function: Any, er
     assert [None, None] == client.get_many([RESULT, CLAIM])
 
 
+@pytest.mark.parametrize(
+    ("codec", "result", "reason"),
+    [
+        (codecs.JSON, {42: "spam"}, "dict key of type int"),
+        (codecs.JSON, [math.nan, {"1": 0, 1: 0}], "dict key of type int"),
+        (codecs.JSON, {"rows": [(1, 2)]}, "tuple would come back as an unequal list"),
+        (codecs.MSGPACK, {(1, 2): 3}, "key"),
+        (codecs.BYTES, "text", "str"),
+        (codecs.Codec("rounding", lambda value: b"%.1f" % value, float), 0.25, "unequal float"),
+    ],
+)
+def test_a_result_that_would_change_is_refused(client: Client, codec: codecs.Codec, result: Any, reason: str) -> None:
+    """The error says what would change and what to do, and nothing is cached."""
+    with pytest.raises(TypeError, match=f"{reason}.*choose another codec"):
+        call(client, lambda: result, codec=codec, fail_open=True)
+    assert [None, None] == client.get_many([RESULT, CLAIM])
+
+
+def test_a_result_that_equals_no_copy_of_itself_is_cached(client: Client) -> None:
+    """That holds for NaN, and for a pickled object without `__eq__`."""
+    assert math.isnan(call(client, lambda: {"mean": [math.nan]})["mean"][0])
+    assert object is type(call(client, lambda: [object()], codec=codecs.signed_pickle(bytes(32)))[0])
+
+
+def test_a_background_refresh_stores_no_result_that_would_change(client: Client) -> None:
+    """The old result stays."""
+    call(client, lambda: "old")
+    client.touch(RESULT, HOUR / 5)
+    call(client, lambda: {42: "spam"}, refresh="background")
+    assert client._driver.refreshes.drain(TIMEOUT_SECONDS)
+    assert "old" == call(client, lambda: "unused")
+
+
 def test_none_is_cached_for_the_negative_ttl(client: Client) -> None:
     """A result of None is cached for the negative TTL, with any codec."""
     assert call(client, lambda: None, negative_ttl=600, codec=codecs.BYTES) is None
@@ -168,7 +202,7 @@ def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> N
     class Shop:
         @cached(client, ttl=HOUR, key=lambda self, item: item)
         def price(self, item: str) -> object:
-            return item, next(runs)
+            return [item, next(runs)]
 
     assert [["tea", 6]] * 2 == [Shop().price("tea"), Shop().price(item="tea")]
 
