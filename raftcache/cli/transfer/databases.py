@@ -1,10 +1,11 @@
-"""Finds and creates the namespaces that Redis clients know as their databases."""
+"""Finds and creates the namespaces that Redis clients know as their databases, and notices evictions by an import."""
 
 import re
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
 
@@ -44,3 +45,22 @@ def create_missing_database(admin: AdminClient, name: str) -> None:
         note(
             f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict s3fifo"
         )
+
+
+def eviction_count(target: Target) -> int:
+    """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
+    evict. It returns 0 to a user who may not see the statistics.
+    """
+    with AdminClient(target) as admin:
+        (found,) = admin.namespaces(target.namespace or "default")
+    keys_max, bytes_max = found.settings.keys_max, found.settings.bytes_max
+    return found.evictions + (0 < keys_max < found.keys or 0 < bytes_max < found.used_bytes)
+
+
+def check_no_evictions(target: Target, count_before: int) -> None:
+    """Raises `CliError` if the `eviction_count` has risen during an import."""
+    if eviction_count(target) > count_before:
+        hint = (
+            f"to keep all: raftcache namespace set {target.namespace or 'default'} --max-bytes SIZE, and import again"
+        )
+        raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)

@@ -68,6 +68,8 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
     From redis[s]://[USER@]HOST[:PORT][/N] it copies the keys of database N with their TTLs, by default to the namespace
     redis-N, where Redis clients find them. It asks for the password of USER, unless that is in REDISCLI_AUTH. This needs the extra `redis`.
 
+    Exit code 1: keys were evicted, or something could not be copied, such as a hash whose fields have TTLs.
+
     \b
     raftcache import keys.jsonl
     raftcache import keys.jsonl --namespace redis-0
@@ -94,7 +96,13 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     Raises: `CliError` that names the first line or key that fails.
     """
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.transfer.databases import create_missing_database, has_databases, is_database
+    from raftcache.cli.transfer.databases import (
+        check_no_evictions,
+        create_missing_database,
+        eviction_count,
+        has_databases,
+        is_database,
+    )
     from raftcache.cli.transfer.importer import ClusterClock, Importer
     from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 
@@ -110,6 +118,7 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
         create_missing_database(admin, namespace)
+        evicted_before = eviction_count(target)
         importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client))
         importer.run(None if line.isspace() else changed.check(parse_line(line)) for line in lines)
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
@@ -120,6 +129,7 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     else:
         skipped = f"; skipped {plural(expired, 'expired key')}" if expired else ""
         click.echo(f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
+    check_no_evictions(target, evicted_before)
     changed.raise_if_any()
 
 

@@ -5,14 +5,17 @@ Rules of this file:
   run of one Redis, so the token for `--resume` also has a checksum of that run, the database and the namespace.
 - A TTL is copied as a duration, so no two clocks have to agree. A TTL beyond 100 years is shortened, as on the Redis
   port.
-- No key is lost silently. One that is refused or evicted fails the command, after all others are copied.
-- Everything that is left out is reported: the types of modules, consumer groups, and other databases.
+- Exit code 0 means that the whole database has arrived. A key that is left out, evicted or copied in part fails the
+  command, after all others are copied. The token carries the number of named keys into the next run.
+- A hash with TTLs on its fields is left out, because its copy would keep those fields for ever.
 """
 
 import math
+import re
 import zlib
 from collections import Counter
 from dataclasses import asdict, dataclass, replace
+from itertools import compress
 
 import click
 
@@ -24,7 +27,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, note, plural, write_json
 from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
-from raftcache.cli.transfer.databases import create_missing_database
+from raftcache.cli.transfer.databases import check_no_evictions, create_missing_database, eviction_count
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart
 from raftcache.cli.transfer.redis_source import NO_TTL, RedisSource, open_source
@@ -38,8 +41,10 @@ from raftcache.statemachine.model.ttl import TTL_MS_MAX
 PAGE_KEYS = 250
 """The COUNT of each SCAN. It is small because Redis holds the values of one page in its output buffer."""
 BATCH_BYTES = 1 << 20
-REFUSALS_SHOWN = 20
+LOSSES_SHOWN = 20
+"""How many keys are named for each kind of loss, so that a frequent kind hides no other."""
 PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
+_HAS_FIELD_TTLS = "its fields have TTLs, which raftcache lacks; in Redis, HPERSIST them and let the whole key expire"
 
 
 @dataclass(slots=True)
@@ -58,14 +63,15 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
     """Copies the keys of the Redis database at `url` into the cluster `target`, and prints a summary. `resume` is
     the token of an interrupted run, or empty.
 
-    Raises: `CliError`, also if some keys were refused or evicted, or if a collection changed while it was read.
+    Raises: `CliError`, also if some keys were left out, evicted or copied in part.
     """
     with translate_errors(writes=True), open_source(url, target.timeout) as source:
         info = source.info()
         target = replace(target, namespace=target.namespace or f"redis-{source.database}")
         checksum = zlib.crc32(f"{info.get('run_id')} {source.database} {target.namespace}".encode())
         token_prefix = f"{checksum:08x}-"
-        if resume and not resume.startswith(token_prefix):
+        position = re.fullmatch(rf"{token_prefix}([0-9]+)-([0-9]+)", resume or f"{token_prefix}0-0")
+        if position is None:
             raise CliError(
                 "the token belongs to another import, or Redis has restarted",
                 code=ExitCode.PRECONDITION,
@@ -79,38 +85,27 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
             note("this is one node of a Redis Cluster: import from each of its masters")
         with open_client(target) as client, AdminClient(target) as admin:
             create_missing_database(admin, target.namespace)
-            evicted_before = _eviction_count(target)
+            evicted_before = eviction_count(target)
             copy = _RedisCopier(source, client, NamespaceCommands(admin, target.namespace))
-            counts = copy.run(token_prefix, resume.removeprefix(token_prefix) or "0")
+            counts = copy.run(token_prefix, cursor=position[1], losses=int(position[2]))
         _note_differences(copy, source, others)
-        _report_result(counts, others, target.namespace, _eviction_count(target) - evicted_before, output)
-        if copy.changed:
-            message = f"{plural(copy.changed, 'collection')} may lack or repeat elements"
-            raise CliError(message, hint="all other keys are right; stop the writers, and import again")
-
-
-def _eviction_count(target: Target) -> int:
-    """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
-    evict. It returns 0 to a user who may not see the statistics.
-    """
-    with AdminClient(target) as admin:
-        (found,) = admin.namespaces(target.namespace)
-    keys_max, bytes_max = found.settings.keys_max, found.settings.bytes_max
-    return found.evictions + (0 < keys_max < found.keys or 0 < bytes_max < found.used_bytes)
+        if libraries := int(info.get("number_of_libraries", 0)):
+            note(f"left out: the function libraries of this Redis ({libraries:,}); raftcache has EVAL, but no FCALL")
+        _report_result(counts, others, target.namespace, output)
+        check_no_evictions(target, evicted_before)
+        if copy.losses:
+            raise CliError(
+                f"{plural(copy.losses, 'key')} could not be imported whole", hint="all other keys are imported"
+            )
 
 
 def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
-    """Prints notes on what the import shortened or left out: TTLs, keys of other types, consumer groups and other
-    databases.
+    """Prints notes on what the import shortened or left out: long TTLs and other databases.
 
     `others` maps each other database to its number of keys. It is None if Redis refused to tell.
     """
     if copy.cut_ttls:
         note(f"shortened {plural(copy.cut_ttls, 'TTL')} to 100 years")
-    if copy.skipped_types:
-        note("left out by type: " + ", ".join(f"{count:,} {name}" for name, count in copy.skipped_types.most_common()))
-    if copy.groups:
-        note(f"left out: {plural(copy.groups, 'consumer group')} of streams")
     if not source.can_watch:
         note("a large collection may have changed unnoticed while it was read: this user may not call WATCH and MULTI")
     if others is None:
@@ -120,14 +115,9 @@ def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[in
         note(f"left out: {listed}; to import one, end the URL with its number, as in /{min(others)}")
 
 
-def _report_result(
-    counts: ImportCounts, others: dict[int, int] | None, namespace: str, evicted: int, output: str
-) -> None:
+def _report_result(counts: ImportCounts, others: dict[int, int] | None, namespace: str, output: str) -> None:
     """Prints the summary of an import from Redis into `namespace`, in the format `output`. `others` has the number of
-    keys in each other Redis database, or is None if unknown. `evicted` is above 0 if the namespace has evicted keys
-    meanwhile, or is about to.
-
-    Raises: `CliError` if keys were evicted or refused.
+    keys in each other Redis database, or is None if unknown.
     """
     if output == JSON:
         left = None if others is None else {str(number): str(size) for number, size in others.items()}
@@ -137,49 +127,44 @@ def _report_result(
             f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
             f"skipped {plural(counts.other_types, 'key')} of other types and {plural(counts.expired, 'expired key')}"
         )
-    if evicted > 0:
-        hint = f"to keep all: raftcache namespace set {namespace} --max-bytes SIZE, and import again"
-        raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)
-    if counts.refused:
-        raise CliError(f"{plural(counts.refused, 'key')} could not be imported", hint="all other keys are imported")
 
 
 class _RedisCopier:
     """Scans one Redis database, and writes its keys into the cluster page by page."""
 
     def __init__(self, source: RedisSource, client: Client, commands: NamespaceCommands) -> None:
-        self.skipped_types = Counter[str]()
-        """The number of keys that were skipped because of their type, by the name of their type."""
         self.cut_ttls = 0
-        self.groups = 0
-        """The number of consumer groups that the copied streams have in Redis."""
-        self.changed = 0
-        """The number of collections that changed while they were read."""
+        self.losses = 0
+        """The number of keys that were left out or copied in part, including those of the runs that this one resumes."""
+        self._losses_by_kind = Counter[str]()
         self._source = source
         self._collections = CollectionWriter(commands, lambda key, error: self._refuse(key, error.message))
         self._client = client
         self._clock = SystemClock()
         self._counts = ImportCounts()
 
-    def run(self, token_prefix: str, cursor: str) -> ImportCounts:
-        """Copies all keys from the SCAN `cursor` on, and returns the counts. Its progress notes give `token_prefix` and
-        the cursor as the token for `--resume`.
+    def run(self, token_prefix: str, *, cursor: str, losses: int) -> ImportCounts:
+        """Copies all keys from the SCAN `cursor` on, and returns the counts. `losses` is the number from earlier runs.
+        Its progress notes give `token_prefix`, the cursor and the losses as the token for `--resume`.
         """
+        self.losses = losses
         total, shown_ns = self._source.try_call(b"DBSIZE"), self._clock.monotonic_ns()
         of_total = f" of about {total:,}" if isinstance(total, int) else ""
         try:
             while True:
                 reached, keys = self._source.call(b"SCAN", cursor.encode(), b"COUNT", b"%d" % PAGE_KEYS)
                 self._copy_page(keys)
-                cursor = reached.decode()
+                cursor, losses = reached.decode(), self.losses
                 if cursor == "0":
                     return self._counts
                 if self._clock.monotonic_ns() - shown_ns >= PROGRESS_EVERY_NS:
                     shown_ns = self._clock.monotonic_ns()
                     read = sum(asdict(self._counts).values())
-                    note(f"read {read:,}{of_total} keys (--resume {token_prefix}{cursor})")
+                    note(f"read {read:,}{of_total} keys (--resume {token_prefix}{cursor}-{losses})")
         except (CliError, RaftCacheError, KeyboardInterrupt):
-            note(f"stopped after {plural(self._counts.imported, 'key')}; continue with --resume {token_prefix}{cursor}")
+            note(
+                f"stopped after {plural(self._counts.imported, 'key')}; continue with --resume {token_prefix}{cursor}-{losses}"
+            )
             raise
 
     def _copy_page(self, keys: list[bytes]) -> None:
@@ -216,7 +201,7 @@ class _RedisCopier:
                 self._counts.expired += 1
             else:
                 self._counts.other_types += 1
-                self.skipped_types[type_name] += 1
+                self._count_loss(type_name, f"left out {key[:80]!r}: its type is {type_name}")
         self._collections.flush()
         self._counts.imported += self._collections.written - written
 
@@ -232,6 +217,16 @@ class _RedisCopier:
                     ttl_ms = self._source.call(b"PTTL", key)
                 if not part.more and ttl_ms != NO_TTL and ttl_ms <= 0:
                     break
+                if type_name == "hash":
+                    field_ttls = self._source.field_ttls(key, [field for field, _ in part.elements])
+                    if any(each >= 0 for each in field_ttls):
+                        self._refuse(key, _HAS_FIELD_TTLS, kind="field TTLs")
+                        self._collections.abandon()
+                        return
+                    # The other fields have expired or were deleted since they were read.
+                    part.elements = list(compress(part.elements, [each == NO_TTL for each in field_ttls]))
+                    if not (part.elements or part.number or part.more):
+                        break
                 self._collections.write(part, CollectionTtl(None if ttl_ms == NO_TTL else min(ttl_ms, TTL_MS_MAX)))
                 if not part.more:
                     self._note_losses(part, ttl_ms)
@@ -246,10 +241,11 @@ class _RedisCopier:
         left out, or a change while it was read. `last` is its last part, and `ttl_ms` its TTL in Redis.
         """
         self.cut_ttls += ttl_ms > TTL_MS_MAX
-        self.groups += last.groups
-        self.changed += last.changed
-        if last.changed and self.changed <= REFUSALS_SHOWN:
-            note(f"the {last.type} {last.key[:80]!r} changed while it was read")
+        name = f"the {last.type} {last.key[:80]!r}"
+        if last.changed:
+            self._count_loss("changed", f"{name} changed while it was read; stop the writers, and import again")
+        elif last.groups:
+            self._count_loss("groups", f"{name} is copied without its {plural(last.groups, 'consumer group')}")
 
     def _write_batch(self, batch: dict[bytes, Operation[PutResult]]) -> None:
         """Writes a batch of puts, by key. An invalid key or value, or a key that the user may not write, is counted as
@@ -263,8 +259,14 @@ class _RedisCopier:
             else:
                 self._counts.imported += 1
 
-    def _refuse(self, key: bytes, reason: str) -> None:
-        """Counts a key that cannot be imported, and prints the reason for the first few."""
+    def _refuse(self, key: bytes, reason: str, *, kind: str = "refused") -> None:
+        """Counts a key that cannot be imported."""
         self._counts.refused += 1
-        if self._counts.refused <= REFUSALS_SHOWN:
-            note(f"refused {key[:80]!r}: {reason}")
+        self._count_loss(kind, f"refused {key[:80]!r}: {reason}")
+
+    def _count_loss(self, kind: str, text: str) -> None:
+        """Counts a key that has not arrived whole, and prints `text` for the first few of its `kind`."""
+        self.losses += 1
+        self._losses_by_kind[kind] += 1
+        if self._losses_by_kind[kind] <= LOSSES_SHOWN:
+            note(text)

@@ -2,7 +2,8 @@
 
 Rules of this file:
 - An import of strings needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Collections also need
-  TYPE and the commands that read their type. Every other command may be denied, renamed or missing.
+  TYPE and the commands that read their type, for hashes HPTTL if Redis has it. Every other command may be
+  denied, renamed or missing.
 - It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
   silently.
 - Replies are read one at a time, so only one value of a page is in memory.
@@ -21,6 +22,7 @@ from redis.exceptions import AuthenticationError, InvalidResponse, NoPermissionE
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.target import has_terminal
+from raftcache.cli.transfer.collection_reader import UnreadableKey
 
 DATABASES_PROBED_MAX = 1024
 """The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
@@ -36,6 +38,8 @@ class RedisSource:
         self.database = int(connection.db)
         self.can_watch = True
         """Whether Redis has allowed every check for changes of a key so far."""
+        self._has_field_ttls = True
+        """False once Redis has said that it lacks HPTTL, as it does before 7.4."""
         self._connection = connection
 
     def call(self, *words: bytes) -> Any:
@@ -111,6 +115,17 @@ class RedisSource:
         self._send([(b"TYPE", key) for key in keys])
         replies = [self._receive() for _ in keys]
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
+
+    def field_ttls(self, key: bytes, fields: list[bytes]) -> list[int]:
+        """Returns the TTL of each of these fields of a hash, as PTTL does for keys. Raises: `UnreadableKey`."""
+        if self._has_field_ttls:
+            reply = self.try_call(b"HPTTL", key, b"FIELDS", b"%d" % len(fields), *fields)
+            if isinstance(reply, list):
+                return reply
+            if not re.search("unknown command|unsupported", str(reply), re.IGNORECASE):
+                raise UnreadableKey(str(reply))
+            self._has_field_ttls = False
+        return [NO_TTL] * len(fields)
 
     def read(self, commands: list[list[bytes]]) -> list[Any]:
         """Sends `commands` as one pipeline, and returns their replies.

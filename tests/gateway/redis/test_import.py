@@ -18,6 +18,7 @@ from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer import redis_import
 from raftcache.cli.transfer.collection_writer import CollectionWriter
+from raftcache.cli.transfer.redis_source import RedisSource
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -126,8 +127,11 @@ def test_collections_arrive_whole_however_often_they_are_copied(both: Both, tmp_
     fill(both.old, 300)
     both.old.xgroup_create("small:stream", "workers")
     both.new.set("small:list", "another type")
-    said = both.run("import", both.url)
-    assert ("imported 11 keys" in said, "left out: 1 consumer group" in said) == (True, True)
+    said = both.run("import", both.url, code=ExitCode.FAILURE)
+    assert ("imported 11 keys" in said, "b'small:stream' is copied without its 1 consumer group" in said) == (
+        True,
+        True,
+    )
     assert content(both.old) == content(both.new)
     *lines, _ = both.run("export", "--namespace", "redis-2").splitlines()
     (tmp_path / "keys").write_text("\n".join(lines))
@@ -184,11 +188,42 @@ def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: p
 
 
 @pytest.mark.slow
-def test_a_namespace_that_is_too_small_fails_the_import(both: Both) -> None:
+@pytest.mark.parametrize("source", ["redis", "file"])
+def test_a_namespace_that_is_too_small_fails_the_import(both: Both, tmp_path: Path, source: str) -> None:
     """Eviction would otherwise lose keys unnoticed."""
     both.old.mset({f"k{number}": number for number in range(600)})
-    both.run("namespace", "create", "small", "--max-keys", "100", "--evict", "lru")
-    assert "the namespace is full" in both.run("import", both.url, "--namespace", "small", code=ExitCode.FAILURE)
+    (tmp_path / "keys").write_text("".join(f'{{"key": "k{number}", "value": ""}}\n' for number in range(600)))
+    both.run("namespace", "create", source, "--max-keys", "100", "--evict", "lru")
+    origin = both.url if source == "redis" else str(tmp_path / "keys")
+    assert "the namespace is full" in both.run("import", origin, "--namespace", source, code=ExitCode.FAILURE)
+
+
+def test_a_resumed_import_remembers_its_losses(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run that ends the import fails, although it has refused no key itself."""
+    both.old.mset({f"k{number}": number for number in range(600)})
+    monkeypatch.setattr(redis_import, "PROGRESS_EVERY_NS", 0)
+    said = both.run("import", url_of_user(both, "~app:*", "+@all"), code=ExitCode.FAILURE)
+    token = re.findall(r"--resume (\S+)\)", said)[-1]
+    assert "could not be imported" in both.run("import", both.url, "--resume", token, code=ExitCode.FAILURE)
+
+
+def test_no_hash_field_outlives_its_ttl(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A hash is refused if a field has a TTL, or may have one. HPTTL is imitated, because Redis has it only since 7.4."""
+    try_call = RedisSource.try_call
+
+    def with_field_ttls(source: RedisSource, *words: bytes) -> object:
+        if words[0] != b"HPTTL":
+            return try_call(source, *words)
+        ttls = [{b"expiring": 9000, b"expired": -2}.get(field, -1) for field in words[4:]]
+        return ResponseError("NOPERM") if words[1] == b"denied" else ttls
+
+    monkeypatch.setattr(RedisSource, "try_call", with_field_ttls)
+    hashes = {"small": ["expiring"], "large": [*range(510), "expiring"], "denied": [1], "gone": ["expired"]}
+    for key, fields in (hashes | {"kept": ["lasting", "expired"]}).items():
+        both.old.hset(key, mapping=dict.fromkeys(fields, 1))
+    said = both.run("import", both.url, code=ExitCode.FAILURE)
+    assert {"small", "large", "denied"} == set(re.findall(r"refused b'(\w+)'", said))
+    assert ([b"kept"], [b"lasting"]) == (both.new.keys(), both.new.hkeys("kept"))
 
 
 @pytest.mark.long
@@ -217,13 +252,15 @@ def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rul
     both.old.rpush("list", 1)
     with Redis.from_url(both.url.removesuffix("2") + "13", password="p@ss", socket_timeout=None) as other:
         other.mset({"a": 1, "b": 2, "c": 3})
-    said = both.run("import", url_of_user(both, "~*", *rules.split()))
+    said = both.run(
+        "import", url_of_user(both, "~*", *rules.split()), code=ExitCode.OK if "@" in rules else ExitCode.FAILURE
+    )
     assert (b"hello", 9000) == (both.new.get("greeting"), round(both.new.ttl("greeting"), -3))
     if "@" in rules:
         assert [b"1"] == both.new.lrange("list", 0, -1)
         assert "left out: database 13 with 3 keys;" in said
     else:
-        assert "left out by type: 1 unknown" in said
+        assert "left out b'list': its type is unknown" in said
         assert "other databases may have keys" in said
 
 
