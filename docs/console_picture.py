@@ -70,7 +70,7 @@ def main(directory: Path) -> None:
         node.settings |= {
             "listen.redis": f"127.0.0.1:{free_port()}",
             "node.zone": zone,
-            "limits.memory_bytes_max": 1 << 30,
+            "limits.memory_bytes_max": "1GiB",
         }
     with closing(cluster), chromium(directory) as browser, ThreadPoolExecutor(9) as threads, ExitStack() as stack:
         stack.callback(done.set)

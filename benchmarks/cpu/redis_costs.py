@@ -58,7 +58,7 @@ def measure(root: Path, is_wanted: Callable[[str], bool], *, quick: bool) -> Ite
         return
     with ExitStack() as stack:
         small = stack.enter_context(metered_cluster(root / "small", counts_calls=False, settings=_ports()))
-        large_settings = {"limits.memory_bytes_max": LARGE_MEMORY_BYTES} | _ports()
+        large_settings = {"limits.memory_bytes_max": f"{LARGE_MEMORY_BYTES}B"} | _ports()
         large = stack.enter_context(metered_cluster(root / "large", counts_calls=False, settings=large_settings))
         for load in _loads(QUICK if quick else Sizes(), is_wanted):
             cost, answered = _cost_of(small, load)

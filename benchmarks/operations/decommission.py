@@ -15,7 +15,7 @@ from tests.framework.processes.cluster import Cluster, running, wait_until
 
 MB = 1_000_000
 VALUE_BYTES = 4000
-SETTINGS: dict[str, object] = {"storage.log_bytes_per_checkpoint": 1 << 20}
+SETTINGS: dict[str, object] = {"storage.log_bytes_per_checkpoint": "1MiB"}
 """Frequent checkpoints, so that the data moves in snapshots as that of large shards does. Log entries are not
 rate-limited.
 """
@@ -46,7 +46,7 @@ def main() -> None:
         fill(system, keys_of(options.megabytes * MB // VALUE_BYTES), value=random.Random(SEED).randbytes(VALUE_BYTES))
         for old, limit in zip(cluster.nodes[1:], (0, options.limit * MB), strict=True):
             admin.ChangeSetting(
-                admin_pb2.ChangeSettingRequest(name="jobs.bytes-per-second", value=str(limit)), CALL_SECONDS
+                admin_pb2.ChangeSettingRequest(name="jobs.bytes-per-second", value=f"{limit}B"), CALL_SECONDS
             )
             leaving, new = cluster.node_id(old), cluster.add_node()
             cluster.restart(new)

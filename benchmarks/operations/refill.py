@@ -107,7 +107,7 @@ def _limit_snapshots(cluster: Cluster, bytes_per_second: int) -> None:
     """Restarts the nodes with this limit on all that a node receives: two snapshots at once, if there are several shards."""
     nodes = [node for node in cluster.nodes if node.running]
     for node in nodes:
-        node.settings["raft.snapshot_bytes_per_second"] = bytes_per_second // min(2, cluster.shards)
+        node.settings["raft.snapshot_bytes_per_second"] = f"{bytes_per_second // min(2, cluster.shards)}B"
         node.stop()
     cluster.restart(*nodes)
 

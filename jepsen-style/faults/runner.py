@@ -111,7 +111,7 @@ def settings_of(seed: int) -> dict[str, object]:
         "raft.append_bytes_max": random.choice(["4KiB", "1MiB"]),
         "grpc.server": random.choice(GRPC_SERVERS),
         "redis.deadline_ms": random.choice(["1500ms", "4s"]),
-        "limits.collection_page_bytes": random.choice(["64", "200", "900"]),
+        "limits.collection_page_bytes": random.choice(["64B", "200B", "900B"]),
     }
 
 

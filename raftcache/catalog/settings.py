@@ -17,6 +17,7 @@ DAY_MS: Final = 24 * 60 * MINUTE_MS
 YEAR_MS: Final = 365 * DAY_MS
 REPLICA_COUNTS: Final = (1, 3, 5, 7)
 """The allowed values of the setting `replicas`. An even number of voters survives no more failures than one fewer."""
+_UNIT_ADVICE: Final = {"ms": "s for seconds, or use ms, m, h or d", "bytes": "B for bytes, or use KiB, MiB, GiB or TiB"}
 
 
 @dataclass(slots=True, frozen=True)
@@ -109,10 +110,10 @@ class _SettingFormat:
         """Converts an operator's text into the value to store for the setting `name`: a bool for a switch, otherwise an
         int.
 
-        Raises: `InvalidRequest` if the text cannot be parsed, is out of range, or is a duration without a unit.
+        Raises: `InvalidRequest` if the text cannot be parsed, is out of range, or is a duration or size without a unit.
         """
-        if self.unit == "ms" and text != "0" and text.strip().replace(".", "").isdigit():
-            message = f"{name} needs a unit: write {text.strip()}s for seconds, or use ms, m, h or d"
+        if self.unit in _UNIT_ADVICE and text != "0" and text.strip().replace(".", "").isdigit():
+            message = f"{name} needs a unit: write {text.strip()}{_UNIT_ADVICE[self.unit]}"
             raise InvalidRequest(message, metadata={"field": "value"})
         with suppress(ValueError):
             number = self.to_number(text)

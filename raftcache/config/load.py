@@ -112,7 +112,9 @@ def _raise_derived_limits(config: Config, *, given: Container[str]) -> Config:
 def as_environment(config: Config) -> dict[str, str]:
     """Returns environment variables from which `load` would read exactly these settings."""
     return {
-        f"{ENVIRONMENT_PREFIX}{section}__{key}".upper(): str(value)
+        f"{ENVIRONMENT_PREFIX}{section}__{key}".upper(): (
+            format_size(value) if setting_of(_field(section, key)).kind is SettingType.SIZE else str(value)
+        )
         for section, values in asdict(config).items()
         for key, value in values.items()
     }
@@ -328,7 +330,7 @@ def _parse_integer(setting: Setting, raw: object) -> int:
     """Parses a size, duration or count into an integer in the setting's unit. Raises: `ValueError`."""
     # TOML's true is Python's 1.
     if isinstance(raw, int) and not isinstance(raw, bool):
-        return raw
+        return parse_size(str(raw)) if setting.kind is SettingType.SIZE else raw
     counts = {SettingType.COUNT: "1000", SettingType.COUNT_OR_AUTO: f"4 or {AUTO}"}
     examples = {SettingType.SIZE: SIZE_EXAMPLES, **counts}.get(setting.kind, DURATION_EXAMPLES)
     if not isinstance(raw, str):

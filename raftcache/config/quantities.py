@@ -3,7 +3,9 @@
 Rules of this file:
 - `KiB MiB GiB TiB` are powers of 1024, and `kB MB GB TB` are powers of 1000, as in IEC 80000-13. Case does not matter,
   so `b` means bytes, too;
-- a bare number counts in the unit of the setting's name (`_bytes_`, `_ms`, `_us`);
+- `Gi` as in Kubernetes, and `G` as in Docker and systemd, mean `GiB`, and likewise for the other prefixes;
+- a size other than 0 needs its unit, because a limit of `4` bytes that was meant as `4GiB` evicts every key;
+- a duration without a unit counts in the unit of the setting's name (`_ms`, `_us`);
 - `parse_*` reads the output of `format_*` back as the same number.
 """
 
@@ -16,21 +18,10 @@ MIB = 1024 * KIB
 GIB = 1024 * MIB
 TIB = 1024 * GIB
 
-_SIZES: Mapping[str, int] = {
-    "b": 1,
-    "kib": KIB,
-    "mib": MIB,
-    "gib": GIB,
-    "tib": TIB,
-    # Kubernetes writes sizes like this, and so do the users of the Helm chart.
-    "ki": KIB,
-    "mi": MIB,
-    "gi": GIB,
-    "ti": TIB,
-    "kb": 1000,
-    "mb": 1000**2,
-    "gb": 1000**3,
-    "tb": 1000**4,
+_SIZES: Mapping[str, int] = {"b": 1} | {
+    prefix + ending: base**power
+    for power, prefix in enumerate("kmgt", 1)
+    for ending, base in (("ib", 1024), ("i", 1024), ("", 1024), ("b", 1000))
 }
 _DURATIONS_US: Mapping[str, int] = {
     "us": 1,
@@ -48,7 +39,11 @@ DURATION_EXAMPLES = '"150ms", "2s", "300us"'
 
 
 def parse_size(text: str) -> int:
-    """Parses a size such as `64MiB` into bytes. Raises: `ValueError` if `text` is not a whole number of bytes."""
+    """Parses a size such as `64MiB` into bytes. Raises: `ValueError` if `text` lacks a unit, or is no whole number
+    of bytes.
+    """
+    if (match := _QUANTITY.fullmatch(text.strip())) and not match[2] and float(match[1]):
+        raise ValueError(f"needs a unit: write {match[1]}B for bytes, or use KiB, MiB, GiB or TiB")
     return _parse(text, _SIZES, bare="b", unit="bytes", examples=SIZE_EXAMPLES)
 
 

@@ -49,7 +49,7 @@ def sample() -> str:
     parts = [
         "# raftcache: every setting of a node, with its default.\n"
         "# Uncomment what you change. Precedence: command line, then RAFTCACHE_SECTION__KEY in the environment, then this\n"
-        '# file, then the default. Sizes and durations are text with a unit ("64MiB", "150ms"), or bare numbers in the unit\n'
+        '# file, then the default. Sizes need a unit ("64MiB"). Durations have one ("150ms"), or are bare numbers in the unit\n'
         "# of the setting's name. `raftcache config check` reads this file as the server does.\n"
     ]
     reference = Config()

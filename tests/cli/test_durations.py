@@ -1,4 +1,4 @@
-"""Every duration that a user gives to a command needs its unit."""
+"""Every duration or size that a user gives to a command needs its unit."""
 
 import re
 
@@ -47,3 +47,11 @@ def test_no_cluster_setting_takes_a_duration_without_a_unit(name: str, value: st
 def test_the_shell_passes_its_timeout_on_with_a_unit(run: Run, admin: FakeAdmin) -> None:
     """The shell repeats its own options for each command, which must accept them."""
     assert ExitCode.OK == run("shell", "--endpoints", admin.address, "--timeout", "1m", input="status\n").exit_code
+
+
+def test_a_size_needs_its_unit_too(run: Run) -> None:
+    """That holds for options and for the settings of the cluster."""
+    for words in ("namespace set pages --max-bytes 4", "backup save backups --rate 4", "bench --size 4"):
+        assert "needs a unit: write 4B" in run(*words.split()).stderr
+    with pytest.raises(InvalidRequest, match="needs a unit: write 4B"):
+        with_changed_setting(DEFAULTS, name="jobs.bytes-per-second", value="4")

@@ -40,7 +40,7 @@ def test_without_sources_the_defaults_hold() -> None:
 
 def test_command_line_wins_over_environment_over_file_over_default(write: Write) -> None:
     """Each source overrides the ones below it, setting by setting."""
-    path = write('[limits]\nkey_bytes_max = 100\nvalue_bytes_max = "1KiB"\nsession_window = 7\n')
+    path = write('[limits]\nkey_bytes_max = "100B"\nvalue_bytes_max = "1KiB"\nsession_window = 7\n')
     environ = {"RAFTCACHE_LIMITS__VALUE_BYTES_MAX": "2KiB", "RAFTCACHE_LIMITS__SESSION_WINDOW": "8"}
 
     config = load(path=path, environ=environ, flags={"limits.session_window": 9})
@@ -116,6 +116,8 @@ def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
     [
         ("limits.value_bytes_max", "1XB", "\"1XB\" has the unknown unit 'XB'; write"),
         ("limits.value_bytes_max", "1GiB", '"1GiB" is out of range; the range is 1B to 16MiB'),
+        ("redis.database_bytes_max", 4, "4 needs a unit"),
+        ("redis.database_bytes_max", "4", '"4" needs a unit'),
         ("limits.value_bytes_max", True, "true is not a number"),
         ("limits.value_bytes_max", 1.5, "1.5 is not a number"),
         ("limits.key_bytes_max", 0, "0 is out of range; the range is 1B to 64KiB"),

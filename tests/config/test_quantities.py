@@ -11,7 +11,7 @@ from raftcache.config.quantities import GIB, KIB, MIB, format_duration, format_s
     ("text", "size"),
     [
         ("0", 0),
-        ("17", 17),
+        ("2G", 2 * GIB),
         ("17B", 17),
         ("4KiB", 4 * KIB),
         ("4Gi", 4 * KIB**3),
@@ -21,11 +21,13 @@ from raftcache.config.quantities import GIB, KIB, MIB, format_duration, format_s
     ],
 )
 def test_sizes_are_read_in_powers_of_1024_and_of_1000(text: str, size: int) -> None:
-    """KiB and kB differ, a bare number is bytes."""
+    """KiB and kB differ, and only 0 needs no unit."""
     assert size == parse_size(text)
 
 
-@pytest.mark.parametrize("text", ["", "MiB", "-1", "1e3", "1 MiB MiB", "1XB", "0x10", "٣MiB", "1_000", "0.3B", "NaN"])
+@pytest.mark.parametrize(
+    "text", ["", "4", "4.0", "MiB", "-1", "1e3", "1 MiB MiB", "1XB", "0x10", "٣MiB", "1_000", "0.3B", "NaN"]
+)
 def test_what_is_no_size_is_refused(text: str) -> None:
     """No guess is made, not even for digits of other scripts."""
     with pytest.raises(ValueError):

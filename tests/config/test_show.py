@@ -11,7 +11,7 @@ SAMPLE = Path(__file__).parents[2] / "deploy" / "raftcache.toml"
 
 FLAGS: dict[str, object] = {
     "node.name": 'quotes " and \\ and \u007f and ü',
-    "limits.value_bytes_max": 1_000_001,
+    "limits.value_bytes_max": "1000001B",
     "storage.sync_inline_below_us": 1_250,
     "telemetry.trace_sample_ratio": 0.125,
     "tls.insecure": True,

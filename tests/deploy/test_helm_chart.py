@@ -169,6 +169,9 @@ def test_nothing_is_random_with_existing_secrets() -> None:
         ({"image": {"repository": "registry.example.com/raftcache:1"}}, "image.tag"),
         ({"replicaCount": 0}, "replicaCount"),
         ({"backup": {"every": "24"}}, "every"),
+        ({"namespaces": {"pages": {"maxBytes": 4}}}, "maxBytes"),
+        ({"settings": {"redis": {"database_bytes_max": "4"}}}, "database_bytes_max"),
+        ({"clusterSettings": {"split.size": 4}}, "split.size"),
         ({"backup": {"restore": {"enabled": True}}}, "needs backup.enabled"),
         ({"users": {"helm": {"roles": ["monitor"]}}}, "needs the role admin"),
         ({"tls": {"existingSecret": "a", "issuerRef": {"name": "b"}}}, "only one"),
@@ -193,7 +196,7 @@ def test_every_release_gets_valid_names_of_its_own() -> None:
 def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
     """YAML reads `off` as a boolean and an empty section as null, and Helm prints a large number with an exponent."""
     values = yaml.safe_load("""
-        settings: {console: {key_browser: off}, limits: {value_bytes_max: 2097152}}
+        settings: {console: {key_browser: off}, limits: {sessions_max: 1000000}}
         backup: {enabled: true, keep: 1000000}
         tls: {existingSecret: "2027"}
         namespaces:
@@ -201,7 +204,7 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
     """)
     objects = render(values)
     server, backup, job = (pod_templates(objects, kind)[0]["spec"] for kind in ("StatefulSet", "Deployment", "Job"))
-    assert ["--set=console.key_browser=off", "--set=limits.value_bytes_max=2097152"] == server["containers"][0]["args"][
+    assert ["--set=console.key_browser=off", "--set=limits.sessions_max=1000000"] == server["containers"][0]["args"][
         -2:
     ]
     assert "2027" == server["volumes"][0]["secret"]["secretName"]
@@ -210,7 +213,7 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
 
 
 @pytest.mark.deploy
-@pytest.mark.parametrize("rate", ["", None, 0, 50_000_000, "50MiB"])
+@pytest.mark.parametrize("rate", ["", None, 0, "1.5G", "50MiB"])
 def test_the_rate_reaches_the_backup_schedule(rate: str | int | None) -> None:
     """A rate of 0 lifts the limit, and an empty one leaves the default."""
     (pod,) = pod_templates(render({"backup": {"enabled": True, "rate": rate}}), "Deployment")

@@ -19,7 +19,7 @@ CLIENTS, PUTS = 300, 900
 @pytest.mark.long
 def test_flooded_nodes_stay_below_their_limit_and_recover(tmp_path: Path) -> None:
     """Memory, sampled from outside, stays below the limit although more is in flight and one follower is paused."""
-    with running(tmp_path, shards=4, settings={"limits.memory_bytes_max": LIMIT}) as cluster:
+    with running(tmp_path, shards=4, settings={"limits.memory_bytes_max": f"{LIMIT}B"}) as cluster:
         stubs, peak = [cluster.kv(node) for node in cluster.nodes[:2]], 0
 
         def put(number: int) -> bool:

@@ -52,16 +52,11 @@ def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
     return limit
 
 
-def _parse_bytes(text: str) -> int:
-    """Parses a size in bytes. It also accepts a one-letter unit: `4G` means `4GiB`."""
-    return size(f"{text}iB" if text.upper().endswith(tuple("KMGT")) else text)
-
-
 def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     """Adds the settings of a namespace, as the parameter `settings`."""
 
     @click.option(
-        "--max-bytes", type=_or_none(_parse_bytes), metavar="SIZE|none", help="Size quota over all shards: 500MB, 4G."
+        "--max-bytes", type=_or_none(size), metavar="SIZE|none", help="Size quota over all shards: 500MB, 4GiB."
     )
     @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Key quota over all shards.")
     @click.option(
@@ -110,7 +105,7 @@ def create(
     with the same options.
 
     \b
-    raftcache namespace create sessions --max-bytes 4G --evict s3fifo --default-ttl 1h
+    raftcache namespace create sessions --max-bytes 4GiB --evict s3fifo --default-ttl 1h
     raftcache namespace create redis-1 --sharded
     """
     from raftcache.admin.v1 import admin_pb2
@@ -131,8 +126,8 @@ def set_(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, out
     Settings that are not given stay as they are. A limit below what is stored is accepted: the namespace evicts the excess, or refuses to grow.
 
     \b
-    raftcache namespace set sessions --max-bytes 8G --default-ttl none
-    raftcache namespace set default --max-bytes 4G --evict s3fifo
+    raftcache namespace set sessions --max-bytes 8GiB --default-ttl none
+    raftcache namespace set default --max-bytes 4GiB --evict s3fifo
     """
     if not settings.ListFields():
         raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")

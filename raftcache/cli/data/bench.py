@@ -85,7 +85,7 @@ class BenchResult:
     help="How long to run.",
 )
 @click.option(
-    "--size", type=size, metavar="SIZE", default="100", show_default=True, help="Size of values: 100, 4KiB, 1MiB."
+    "--size", type=size, metavar="SIZE", default="100B", show_default=True, help="Size of values: 100B, 4KiB, 1MiB."
 )
 @click.option("--keys", type=click.IntRange(1, KEYS_MAX), default=1_000, show_default=True, help="Number of keys.")
 @click.option("--read-ratio", type=click.FloatRange(0, 1), default=0.5, show_default=True, help="Share of reads.")

@@ -73,13 +73,15 @@ def duration(value: str | float) -> float:
 
 
 def size(value: str | int) -> int:
-    """Parses a size option such as `100`, `1KiB` or `2MB` into bytes. Raises: `BadParameter`."""
+    """Parses a size option such as `100B`, `1KiB` or `2MB` into bytes. Raises: `BadParameter`."""
     from raftcache.config.quantities import parse_size
 
+    if isinstance(value, int):
+        return value
     try:
-        return parse_size(str(value))
+        return parse_size(value)
     except ValueError as error:
-        raise click.BadParameter(f"{str(value)!r} {error}") from error
+        raise click.BadParameter(f"{value!r} {error}") from error
 
 
 def base64_bytes(value: str | bytes) -> bytes:

@@ -78,7 +78,7 @@ class HelmRelease:
 
     def restart(self) -> None:
         pods, secrets = self.pod_ids(), self.secrets()
-        self.apply(settings={"limits": {"value_bytes_max": 2 * 1024**2}})
+        self.apply(settings={"limits": {"value_bytes_max": "2MiB"}})
         assert (set(), secrets) == (pods & self.pod_ids(), self.secrets())
 
     def lose_volume(self) -> None:

@@ -37,7 +37,7 @@ class Cost:
 def metered_cluster(root: Path, *, counts_calls: bool, settings: dict[str, object] | None = None) -> Iterator[Cluster]:
     """Runs a cluster of one metered node, limited to `MEMORY_BYTES`, for use with `cost_of`."""
     cluster = Cluster(
-        root, nodes=1, shards=SHARDS, settings={"limits.memory_bytes_max": MEMORY_BYTES} | (settings or {})
+        root, nodes=1, shards=SHARDS, settings={"limits.memory_bytes_max": f"{MEMORY_BYTES}B"} | (settings or {})
     )
     cluster.nodes[0].module = (
         "tests.framework.costs.counted_node" if counts_calls else "tests.framework.costs.metered_node"

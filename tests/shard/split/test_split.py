@@ -193,7 +193,7 @@ def test_batches_keep_to_the_size_of_a_log_entry() -> None:
 def test_new_rate_limit_takes_effect_at_once() -> None:
     """A copy does not sit out the wait that an earlier, lower `jobs.bytes-per-second` has asked for."""
     nodes = loaded(split_batch_bytes=16 << 10)
-    set_setting(nodes, "jobs.bytes-per-second", "1")
+    set_setting(nodes, "jobs.bytes-per-second", "1B")
     job = nodes.begin_split()
     hold(nodes, is_copy)
     release(nodes)
