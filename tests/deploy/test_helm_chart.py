@@ -267,3 +267,13 @@ def test_a_waiting_step_logs_its_reason_only_when_it_changes(
     with caplog.at_level("INFO"):
         main("restore")
     assert ["waiting: no pod", "waiting: no user"] == caplog.messages
+
+
+@pytest.mark.parametrize("confirmed", [False, True])
+def test_only_confirm_loss_lets_a_limit_evict(monkeypatch: pytest.MonkeyPatch, confirmed: bool) -> None:
+    """A mistyped limit in the values must not empty a cache."""
+    apply, commands = runpy.run_path(str(CHART / "files/reconcile.py"))["apply_namespaces"], []
+    listed = {"namespaces": [{"name": "pages"}]}
+    monkeypatch.setitem(apply.__globals__, "raftcache", lambda *words: commands.append(words) or listed)
+    apply({"namespaces": {"pages": {"maxBytes": "4KiB"}}, "confirmLoss": confirmed})
+    assert confirmed == ("--yes" in commands[-1])

@@ -61,6 +61,9 @@ namespaces: {}
 #   replicas: 5
 #   heal.after: 30m
 clusterSettings: {}
+# Whether an upgrade may evict stored keys or lower the failure tolerance. Otherwise it fails, and the log of its Job
+# says how much would be lost. Give it for one upgrade, with --set.
+confirmLoss: false
 # Settings of each node, by section (docs/operating/settings.md). A change restarts the pods one at a time.
 #   limits: {value_bytes_max: 8MiB}
 settings: {}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode, interrupt_on_termination
-from raftcache.cli.toolkit.options import Decorated, Target, parse_seconds, size, target_options
+from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
@@ -70,14 +70,23 @@ def _interval_ms(text: str) -> int:
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Verify the backup, then keep only the newest N that were saved without a NAME.",
+    help="Verify the backup, then keep only the newest N that were saved without a NAME. It asks before it deletes several.",
 )
 @click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
 @_rate_option(None)
+@yes_option
 @target_options
 @output_option
 def save(
-    location: str, name: str | None, keep: int | None, resume: bool, rate: int | None, target: Target, output: str
+    *,
+    location: str,
+    name: str | None,
+    keep: int | None,
+    resume: bool,
+    yes: bool,
+    rate: int | None,
+    target: Target,
+    output: str,
 ) -> None:
     """Save a running cluster.
 
@@ -122,7 +131,12 @@ def save(
         except (CliError, RaftCacheError) as error:
             note(f"the backup is complete, but the cluster's metrics will not show it: {error.message}")
         _print_backup("saved", archive, manifest, output)
-        if keep is not None and not series.delete_old(manifest, keep=keep):
+        if keep is None:
+            return
+        # In a rotation, each new backup displaces one.
+        if (count := sum(old.complete for _, old in series.surplus(manifest, keep=keep))) > 1:
+            confirm(f"the backup is complete, and --keep {keep} deletes {count} older ones", yes=yes)
+        if not series.delete_old(manifest, keep=keep):
             raise CliError(
                 "the backup is complete, but old ones are left", hint="check the right to delete in the store"
             )

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import confirm, yes_option
 from raftcache.cli.toolkit.output import (
     JSON,
     Document,
     bytes_document,
-    note,
     output_option,
     plural,
     printable,
@@ -34,7 +34,7 @@ SHOWN_MAX = 20
 @click.argument("directories", nargs=-1, required=True, metavar="DIR...", type=click.Path(exists=True, file_okay=False))
 @click.option("--dry-run", is_flag=True, help="Only report what the directories hold, and what may be missing.")
 @click.option("--to", "location", metavar="LOCATION", help="Directory or URL that gets the backup.")
-@click.option("--confirm", metavar="CLUSTER", help="The old cluster's id, instead of typing it.")
+@yes_option
 @click.option("--without-users", is_flag=True, help="Write a backup with access control on, and no users.")
 @output_option
 def recover(
@@ -42,7 +42,7 @@ def recover(
     *,
     dry_run: bool,
     location: str | None,
-    confirm: str | None,
+    yes: bool,
     without_users: bool,
     output: str,
 ) -> None:
@@ -74,7 +74,7 @@ def recover(
             click.echo(_report_text(recovery, findings), err=output == JSON)
             if location is not None and not dry_run:
                 auth = _auth_to_save(recovery, without_users=without_users)
-                _require_confirmation(str(recovery.cluster), confirm)
+                confirm("where writes are missing, the backup has older values, and deleted keys are back", yes=yes)
                 name = _save_backup(recovery, findings, auth, location)
     except OSError as error:
         raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
@@ -207,17 +207,6 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
             "uncertain_keys": [name(key) for key in lost.keys],
         },
     }
-
-
-def _require_confirmation(cluster: str, typed: str | None) -> None:
-    """Makes the user accept the data loss by typing the cluster's id, unless `typed` already has it. Raises: `CliError`
-    if the id is wrong.
-    """
-    if typed is None:
-        note("\nWhere writes are missing, keys have older values and deleted keys are back.")
-        typed = click.prompt("To accept this, type the cluster's id", err=True)
-    if typed != cluster:
-        raise CliError(f"{typed!r} is not the cluster's id: nothing was written", code=ExitCode.PRECONDITION)
 
 
 def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], auth: "AuthTable", location: str) -> str:

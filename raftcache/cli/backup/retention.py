@@ -45,21 +45,26 @@ class BackupSeries:
         own = [(archive, manifest) for archive, manifest in found if manifest.cluster == cluster]
         return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
 
-    def delete_old(self, verified: BackupManifest, *, keep: int) -> bool:
-        """Deletes the backups that are older than the one with the manifest `verified`, except for the newest complete
+    def surplus(self, verified: BackupManifest, *, keep: int) -> list[tuple[BackupArchive, BackupManifest]]:
+        """Returns the backups that are older than the one with the manifest `verified`, except for the newest complete
         ones. `keep` is the number of backups that stay, including the verified one.
-
-        Returns whether all of them are gone. A backup that the store refuses to delete is reported and skipped.
         """
-        kept, all_deleted = 1, True
+        kept, found = 1, []
         for archive, manifest in self.backups_of(verified.cluster):
             if manifest.started_ms >= verified.started_ms:
                 continue
             if manifest.complete and kept < keep:
                 kept += 1
-            elif not try_delete(archive):
-                all_deleted = False
-        return all_deleted
+            else:
+                found.append((archive, manifest))
+        return found
+
+    def delete_old(self, verified: BackupManifest, *, keep: int) -> bool:
+        """Deletes the `surplus` backups, and returns whether all of them are gone. A backup that the store refuses to
+        delete is reported and skipped.
+        """
+        deleted = [try_delete(archive) for archive, _ in self.surplus(verified, keep=keep)]
+        return all(deleted)
 
 
 def try_delete(archive: BackupArchive) -> bool:

@@ -4,15 +4,17 @@ default TTL.
 
 import functools
 from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
-from raftcache.cli.toolkit.options import Target, parse_seconds, size, target_options
+from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, format_bytes, note, output_option, table, write_json
 from raftcache.client.model.arguments import INT64_MAX
+from raftcache.errors import NamespaceNotFound
 
 if TYPE_CHECKING:
     from raftcache.admin.v1 import admin_pb2
@@ -118,37 +120,46 @@ def create(
 @namespace.command("set")
 @click.argument("name")
 @_settings_options
+@yes_option
 @target_options
 @output_option
-def set_(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, output: str) -> None:
+def set_(name: str, settings: "admin_pb2.NamespaceSettings", yes: bool, target: Target, output: str) -> None:
     """Change settings of a namespace.
 
-    Settings that are not given stay as they are. A limit below what is stored is accepted: the namespace evicts the excess, or refuses to grow.
+    Settings that are not given stay as they are. With a limit below what is stored, the namespace evicts the excess, or
+    refuses to grow. The command asks before it causes evictions.
 
     \b
     raftcache namespace set sessions --max-bytes 8GiB --default-ttl none
     raftcache namespace set default --max-bytes 4GiB --evict s3fifo
     """
+    from raftcache.cli.cluster import losses
+
     if not settings.ListFields():
         raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")
+    with translate_errors(writes=False):
+        confirm(losses.of_settings(fetch_namespace(name, target), settings), yes=yes)
     _change(name, target, output, lambda admin: admin.change_namespace(name, settings))
 
 
 @namespace.command()
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Confirm that its keys are to be lost.")
+@yes_option
 @target_options
 @output_option
 def drop(name: str, yes: bool, target: Target, output: str) -> None:
     """Drop a namespace with all its keys.
 
-    The keys disappear at once; their space is freed in the background.
+    The command says how many there are, and asks. They disappear at once; their space is freed in the background.
 
     \b
-    raftcache namespace drop sessions --yes
+    raftcache namespace drop sessions
     """
-    if not yes:
-        raise click.UsageError(f"this deletes all keys of {name} for good; add --yes")
+    from raftcache.cli.cluster import losses
+
+    # A script may repeat the command after the namespace is gone.
+    with translate_errors(writes=False), suppress(NamespaceNotFound) if yes else nullcontext():
+        confirm(losses.of_drop(fetch_namespace(name, target)), yes=yes)
     _change(name, target, output, lambda admin: admin.drop_namespace(name))
 
 
@@ -188,7 +199,7 @@ def list_(target: Target, output: str) -> None:
     raftcache namespace list
     raftcache namespace list -o json | jq '.namespaces[] | {name, hits, misses}'
     """
-    documents = _fetch_namespaces("", target)
+    documents = _fetch_documents("", target)
     if output == JSON:
         write_json("namespaces", {"namespaces": documents})
     else:
@@ -205,7 +216,7 @@ def show(name: str, target: Target, output: str) -> None:
     \b
     raftcache namespace show sessions
     """
-    (document,) = _fetch_namespaces(name or "default", target)
+    (document,) = _fetch_documents(name or "default", target)
     if output == JSON:
         write_json("namespace", document)
     else:
@@ -232,7 +243,15 @@ def _print_change(name: str, description: str, output: str) -> None:
         click.echo(description)
 
 
-def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
+def fetch_namespace(name: str, target: Target) -> "admin_pb2.Namespace":
+    """Returns the settings and statistics of one namespace. Raises: `RaftCacheError`, `CliError`."""
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with AdminClient(target) as admin:
+        return admin.namespaces(name or "default")[0]
+
+
+def _fetch_documents(name: str, target: Target) -> list[dict[str, Any]]:
     """Returns the JSON documents of the namespace `name`, or of all namespaces if `name` is empty. It warns of shards
     whose statistics are missing.
     """

@@ -9,10 +9,11 @@ from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
+from raftcache.cli.toolkit.options import Target, confirm, target_options, with_default_timeout, yes_option
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
 if TYPE_CHECKING:
+    from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
 
 JOIN_SECONDS = 60.0
@@ -121,17 +122,20 @@ def undrain(names: tuple[str, ...], options: JobOptions) -> None:
 
 @node.command()
 @_nodes_argument
+@yes_option
 @job_options
-def decommission(names: tuple[str, ...], options: JobOptions) -> None:
+def decommission(names: tuple[str, ...], yes: bool, options: JobOptions) -> None:
     """Move all replicas off nodes or hosts, then remove them. They need not be running.
 
     The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
-    left, or the data would not fit. Name all nodes that are to go at once, so that no replica moves twice. Stop them when the job is done.
+    left, or the data would not fit. It asks if fewer than three zones would be left.
+
+    Name all nodes that are to go at once, so that no replica moves twice. Stop them when the job is done.
 
     \b
     raftcache node decommission n4 n5 --wait
     """
-    _submit_node_job("decommission", names, options)
+    _submit_node_job("decommission", names, options, yes=yes)
 
 
 @node.command()
@@ -155,26 +159,37 @@ def label(names: tuple[str, ...], options: JobOptions, **labels: str | None) -> 
 
 
 def _submit_node_job(
-    action: str, names: tuple[str, ...], options: JobOptions, labels: dict[str, str] | None = None
+    action: str, names: tuple[str, ...], options: JobOptions, labels: dict[str, str] | None = None, *, yes: bool = False
 ) -> None:
     """Submits the job `action` (drain, undrain, decommission or label) for the named nodes or hosts, and reports it."""
     from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster import losses
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=not options.dry_run), AdminClient(options.target) as admin:
+        cluster = admin.cluster()
         request = admin_pb2.ChangeNodesRequest(
             action=admin_pb2.NodeAction.Value(f"NODE_ACTION_{action.upper()}"),
-            nodes=_resolve_nodes(admin, names, action, options),
+            nodes=_resolve_nodes(admin, cluster, names, action, options),
             labels=labels,
             dry_run=options.dry_run,
             key=options.key,
             reason=options.reason,
         )
+        if action == "decommission" and (loss := losses.of_leaving_nodes(cluster, request.nodes)):
+            confirm(loss, yes=yes or options.dry_run)
+            admin.restart_deadline()
         submitted = admin.retry_during_startup(lambda: admin.change_nodes(request))
     options.show_outcome(f"node-{action}", {}, submitted.description, [submitted.job])
 
 
-def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, options: JobOptions) -> list[int]:
+def _resolve_nodes(
+    admin: "AdminClient",
+    cluster: "admin_pb2.GetClusterResponse",
+    names: tuple[str, ...],
+    action: str,
+    options: JobOptions,
+) -> list[int]:
     """Returns the ids of the named nodes or hosts.
 
     If they no longer exist because an earlier job with the same idempotency key removed them, it reports that job and
@@ -182,7 +197,6 @@ def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, op
     """
     from raftcache.cli.cluster.status_view import find_nodes
 
-    cluster = admin.cluster()
     try:
         return [found.node for name in names for found in find_nodes(cluster, name)]
     except CliError as failure:
@@ -215,7 +229,7 @@ def replace(name: str, peer_address: str, force: bool, options: JobOptions) -> N
     check_address(peer_address, "PEER_ADDRESS")
     target = with_default_timeout(click.get_current_context(), options.target, JOIN_SECONDS)
     with translate_errors(writes=not options.dry_run), AdminClient(target) as admin:
-        nodes = _resolve_nodes(admin, (name,), "replace", options)
+        nodes = _resolve_nodes(admin, admin.cluster(), (name,), "replace", options)
         request = admin_pb2.ReplaceNodeRequest(
             nodes=nodes,
             force=force,

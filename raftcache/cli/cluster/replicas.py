@@ -10,6 +10,7 @@ import click
 
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import confirm, yes_option
 
 CALL_SECONDS = 10.0
 """Timeout for submitting the job. Waiting for it to end may take much longer."""
@@ -20,8 +21,8 @@ def replicas() -> None:
     """Add, remove, move or promote one replica of a shard.
 
     The command submits a job and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
-    up first and votes afterwards. A change that would put the shard's majority at risk is refused (exit code 6). NODE is a name or
-    an id.
+    up first and votes afterwards. A change that would put the shard's majority at risk is refused (exit code 6), and one that
+    lowers its failure tolerance needs a confirmation. NODE is a name or an id.
 
     \b
     raftcache shard replicas move 3 n2 n4 --dry-run     shows the fault tolerance before and after
@@ -49,22 +50,24 @@ def add(shard: int, node: str, options: JobOptions) -> None:
 @replicas.command()
 @_shard_argument
 @_node_argument
+@yes_option
 @job_options
-def remove(shard: int, node: str, options: JobOptions) -> None:
+def remove(shard: int, node: str, yes: bool, options: JobOptions) -> None:
     """Remove the replica of SHARD from NODE.
 
     \b
     raftcache shard replicas remove 3 n4 --dry-run
     """
-    _submit_replica_job("remove", shard, node, None, options)
+    _submit_replica_job("remove", shard, node, None, options, yes=yes)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
 @click.argument("to")
+@yes_option
 @job_options
-def move(shard: int, node: str, to: str, options: JobOptions) -> None:
+def move(shard: int, node: str, to: str, yes: bool, options: JobOptions) -> None:
     """Move the replica of SHARD from NODE to another node.
 
     The shard loses no fault tolerance meanwhile.
@@ -72,7 +75,7 @@ def move(shard: int, node: str, to: str, options: JobOptions) -> None:
     \b
     raftcache shard replicas move 3 n2 n4 --wait --timeout 5m
     """
-    _submit_replica_job("move", shard, node, to, options)
+    _submit_replica_job("move", shard, node, to, options, yes=yes)
 
 
 @replicas.command()
@@ -88,27 +91,40 @@ def promote(shard: int, node: str, options: JobOptions) -> None:
     _submit_replica_job("promote", shard, node, None, options)
 
 
-def _submit_replica_job(action: str, shard: int, node: str, to: str | None, options: JobOptions) -> None:
+def _submit_replica_job(
+    action: str, shard: int, node: str, to: str | None, options: JobOptions, *, yes: bool = False
+) -> None:
     """Submits the job `action` (add, remove, move or promote) for the replica of `shard` on `node`, and reports it.
     `to` is the target of a move.
     """
     from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster import losses
     from raftcache.cli.cluster.status_view import find_node, find_shard
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     call = replace(options.target, timeout=min(options.target.timeout, CALL_SECONDS))
-    with translate_errors(writes=not options.dry_run), AdminClient(call) as admin:
+    with translate_errors(writes=False), AdminClient(call) as admin:
         cluster = admin.cluster()
-        find_shard(cluster, shard)
+        found = find_shard(cluster, shard)
         request = admin_pb2.ChangeReplicasRequest(
             shard=shard,
             action=admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}"),
             node=find_node(cluster, node).node,
-            dry_run=options.dry_run,
+            dry_run=True,
             key=options.key,
             reason=options.reason,
         )
         if to is not None:
             request.target_node = find_node(cluster, to).node
-        submitted = admin.change_replicas(request)
+        loss = ""
+        if action in ("remove", "move"):
+            loss = losses.of_leaving_replica(cluster, found, node=request.node, target_node=request.target_node)
+        if loss and not options.dry_run:
+            # Nobody is asked about a change that the cluster refuses.
+            admin.change_replicas(request)
+        confirm(loss, yes=yes or options.dry_run)
+        request.dry_run = options.dry_run
+        admin.restart_deadline()
+        with translate_errors(writes=not options.dry_run):
+            submitted = admin.change_replicas(request)
     options.show_outcome("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])

@@ -7,7 +7,7 @@ import click
 from raftcache.cli.cluster.jobs import with_wait_timeout
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.options import Target, confirm, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
 
 
@@ -60,13 +60,15 @@ def show(name: str | None, target: Target, output: str) -> None:
     is_flag=True,
     help="For replicas: wait until the shards have that many. Exit code 6 if hosts or zones are too few.",
 )
+@yes_option
 @target_options
 @output_option
-def set_(name: str, value: str, wait: bool, target: Target, output: str) -> None:
+def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: str) -> None:
     """Change the setting NAME to VALUE. All nodes follow within seconds; none restarts.
 
     replicas (1, 3, 5, 7; default 3): the number of replicas of every shard. Three survive one failure, and five survive
-    two. A job adds or removes replicas while clients go on; `raftcache status` shows its progress.
+    two. A job adds or removes replicas while clients go on; `raftcache status` shows its progress. The command asks before
+    it lowers the count.
 
     read-leases (on, off; default off): leaders serve reads without confirming their leadership with the other nodes,
     so a single read takes a third of the time. The risk: a virtual machine that is paused together with its clock may
@@ -93,10 +95,16 @@ def set_(name: str, value: str, wait: bool, target: Target, output: str) -> None
     raftcache cluster set heal.after 30m
     """
     from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster import losses
     from raftcache.cli.cluster.job_view import wait_for_job
+    from raftcache.cli.cluster.status_view import without_closed_shards
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     _refuse_node_setting(name, value)
+    if name == "replicas" and value.isdecimal() and int(value) % 2:
+        with translate_errors(writes=False), AdminClient(target) as admin:
+            found = without_closed_shards(admin.cluster())
+        confirm(losses.of_replica_count(found, int(value)), yes=yes)
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()
         changed = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value))

@@ -24,7 +24,7 @@ from raftcache.cli.data.latencies import LatencyHistogram
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, duration, keys_options, size
+from raftcache.cli.toolkit.options import Target, confirm, duration, keys_options, size, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 
 if TYPE_CHECKING:
@@ -97,6 +97,7 @@ class BenchResult:
     help="direct: ask the leaders; gateway: ask the endpoints, which forward.",
 )
 @click.option("--keep", is_flag=True, help="Do not remove the keys.")
+@yes_option
 @keys_options
 @output_option
 def bench(
@@ -107,19 +108,22 @@ def bench(
     read_ratio: float,
     routing: "Routing",
     keep: bool,
+    yes: bool,
     target: Target,
     output: str,
 ) -> None:
     """Put load on a cluster and measure it.
 
     Writes its own keys, reads and writes them at random, and removes them at the end. Reads are linearizable. Ctrl-C
-    ends it early, with a report. Exit code 1: there were errors.
+    ends it early, with a report. It asks first if its keys would evict others. Exit code 1: there were errors.
 
     \b
     raftcache bench
     raftcache bench --clients 64 --duration 30s --read-ratio 0.9
     raftcache bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
+    from raftcache.cli.cluster import losses
+    from raftcache.cli.cluster.namespace import fetch_namespace
 
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")
@@ -129,6 +133,8 @@ def bench(
     load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)
     with translate_errors(writes=False):
+        size_bytes = keys * (len(load.key(keys)) + size)
+        confirm(losses.of_writes(fetch_namespace(target.namespace, target), keys=keys, size_bytes=size_bytes), yes=yes)
         measured = asyncio.run(_run(load, target, routing, keep=keep))
     if output == JSON:
         write_json("bench", report_document(load, measured))

@@ -7,8 +7,9 @@ import click
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
+from raftcache.cli.toolkit.options import Target, confirm, keys_options, text_bytes, yes_option
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, plural, printable, write_json
+from raftcache.errors import PermissionDenied
 
 
 @click.command("del-range")
@@ -16,25 +17,39 @@ from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, pl
 @click.option("--from", "start", type=text_bytes, metavar="KEY", help="First key.")
 @click.option("--to", "end", type=text_bytes, metavar="KEY", help="End before this key.")
 @click.option("--all", "everything", is_flag=True, help="Every key.")
+@yes_option
 @keys_options
 @output_option
 def delete_range(
-    prefix: bytes | None, start: bytes | None, end: bytes | None, everything: bool, target: Target, output: str
+    *,
+    prefix: bytes | None,
+    start: bytes | None,
+    end: bytes | None,
+    everything: bool,
+    yes: bool,
+    target: Target,
+    output: str,
 ) -> None:
     """Delete the keys with a prefix, or in a range.
 
     Works in small steps and is not atomic; keys that are created meanwhile stay. If it is interrupted, run it again.
-    `raftcache scan --count` tells beforehand how many keys there are.
+    Without --yes it first counts the keys, and asks.
 
     \b
     raftcache del-range --prefix session:
-    raftcache del-range --from log:2025 --to log:2026
+    raftcache del-range --from log:2025 --to log:2026 --yes
     """
 
     # An unset variable of a script must not widen the range.
     if b"" in (prefix, start, end) or [bool(prefix), bool(start or end), everything].count(True) != 1:
         raise click.UsageError("give either --prefix, or --from and --to, or --all; none of them may be empty")
     with translate_errors(writes=True), open_client(target) as client:
+        if not yes:
+            try:
+                keys = plural(client.count(prefix=prefix, start=start, end=end), "key")
+            except PermissionDenied:
+                keys = "keys that you may not count"
+            confirm(f"this deletes {keys} from namespace {target.namespace or 'default'}", yes=False)
         try:
             deleted = client.delete_range(
                 prefix=prefix,

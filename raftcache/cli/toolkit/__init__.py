@@ -1,6 +1,6 @@
 """What all commands share. Nothing here imports a command.
 
-- `options`: options and argument parsers: the target cluster, timeouts, sizes and keys.
+- `options`: options and argument parsers: the target cluster, timeouts, sizes, keys and `--yes`.
 - `ttl_options`: the options that set the TTL of a key.
 - `integers`: parses 64-bit integer arguments.
 - `target`: decides which cluster a command talks to, and with which credentials.

@@ -97,6 +97,10 @@ class AdminClient:
         """The seconds until this client's deadline; 0 once it has passed."""
         return max(0.0, (self._deadline_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
 
+    def restart_deadline(self) -> None:
+        """Gives the following calls the whole timeout again."""
+        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+
     def retry_during_startup(self, ask: Callable[[], Value], longer_seconds: float = 0.0) -> Value:
         """Calls `ask` and returns its result, retrying for a few seconds while the cluster is unavailable, because its
         nodes may still be starting.
@@ -226,21 +230,21 @@ class AdminClient:
         """Calls the read-only admin method `name` with a fresh deadline, trying each endpoint once. `response` is the
         type of the result.
         """
-        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        self.restart_deadline()
         return self._read_metadata(name, request, response)
 
     def read(self, name: str, request: Message, response: type[Response]) -> Response:
         """Calls the read-only method `name` with a fresh deadline, at the first endpoint that responds. Unlike `query`,
         it does not ask for the cluster's status first, so it needs no right but the method's own.
         """
-        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        self.restart_deadline()
         return self._read(name, request, response)
 
     def write(self, name: str, request: Message, response: type[Response]) -> Response:
         """Calls the admin method `name` with a fresh deadline, and returns its response. The call goes to another node
         only if it certainly had no effect.
         """
-        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        self.restart_deadline()
         return self.change(name, request, response)
 
     def choose_endpoint(self) -> None:
@@ -254,7 +258,7 @@ class AdminClient:
         """Calls the admin method `name` with a fresh deadline, and retries until then while no node responds. Long
         commands, such as a backup, use it for each of their calls.
         """
-        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        self.restart_deadline()
         while True:
             try:
                 if name == "GetCluster":

@@ -5,6 +5,7 @@ Rules of this file:
   same that `Client.from_env` reads. Variables with a double underscore are a node's settings (see `config.load`).
 - A duration is a number with a unit, such as `500ms`, `10s` or `2m`. A bare number is refused, because other
   stores take it for seconds in one command and for milliseconds in the next.
+- A command that evicts or deletes data in bulk, or lowers the failure tolerance, calls `confirm` first.
 """
 
 import base64
@@ -20,7 +21,9 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from raftcache.cli.toolkit.target import TARGET_PARAMETERS, build_target
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.output import note
+from raftcache.cli.toolkit.target import TARGET_PARAMETERS, build_target, has_terminal
 from raftcache.cli.toolkit.target import Target as Target
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -97,6 +100,29 @@ def base64_bytes(value: str | bytes) -> bytes:
 def text_bytes(value: str | bytes) -> bytes:
     """Encodes an argument as UTF-8. The root command has already refused arguments that are not text."""
     return value if isinstance(value, bytes) else value.encode()
+
+
+# --- Confirmation -------------------------------------------------------------------------------------------------
+
+
+def yes_option(function: Decorated) -> Decorated:
+    """Adds `--yes`, as the parameter `yes` for `confirm`."""
+    about = "Do not ask before data or failure tolerance is lost."
+    return click.option("-y", "--yes", is_flag=True, help=about)(function)
+
+
+def confirm(loss: str, *, yes: bool) -> None:
+    """Prints `loss`, which says what the command is about to cost, and returns if the user accepts it or it is empty.
+
+    The user may take long, so an open `AdminClient` needs `restart_deadline` afterwards. Raises: `CliError`.
+    """
+    if not loss:
+        return
+    if not (yes or has_terminal()):
+        raise CliError(loss, code=ExitCode.PRECONDITION, hint="that was not done; add --yes to confirm it")
+    note(loss)
+    if not (yes or click.confirm("Continue?", err=True)):
+        raise CliError("that was not done", code=ExitCode.PRECONDITION)
 
 
 # --- Which cluster ------------------------------------------------------------------------------------------------

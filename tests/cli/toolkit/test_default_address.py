@@ -36,7 +36,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "txn": ("", ExitCode.OK),
     "shell": ("", ExitCode.OK),
     "del": ("k", ExitCode.OK),
-    "del-range": ("--all", ExitCode.OK),
+    "del-range": ("--all --yes", ExitCode.OK),
     "lease grant": ("k --ttl 1h -o json", ExitCode.OK),
     "lease show": ("{lease}", ExitCode.OK),
     "lease keep-alive": ("{lease} --once", ExitCode.OK),

@@ -73,6 +73,8 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         """The response to ListEvents."""
         self.load = admin_pb2.GetLoadResponse()
         """The response to GetLoad."""
+        self.namespaces = admin_pb2.ListNamespacesResponse()
+        """The response to ListNamespaces."""
         self.held: threading.Event | None = None
         """If set, every call but GetCluster waits for this event."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
@@ -155,6 +157,18 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
 
     def GetLoad(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: self.load, self.error)
+
+    def ListNamespaces(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: self.namespaces, self.error)
+
+    def ChangeNamespace(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, admin_pb2.ChangeNamespaceResponse, self.error)
+
+    def DropNamespace(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, admin_pb2.DropNamespaceResponse, self.error)
+
+    def ChangeNodes(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, admin_pb2.ChangeNodesResponse, self.error)
 
     def GetJob(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.GetJobResponse(job=self.job), self.error)

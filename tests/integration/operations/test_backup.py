@@ -163,6 +163,15 @@ def test_a_save_with_keep_deletes_older_backups(old: Cluster, tmp_path: Path) ->
     assert 0 < earlier < old.nodes[0].metric("raftcache_backup_last_success_timestamp_seconds")
 
 
+@pytest.mark.slow
+def test_a_save_asks_before_it_deletes_several_backups(old: Cluster, tmp_path: Path) -> None:
+    """The new backup is saved all the same."""
+    for day in (1, 2):
+        command(old, "backup", "save", tmp_path, f"2026010{day}T000000Z")
+    assert "deletes 2 older" in command(old, "backup", "save", tmp_path, "--keep", 1, code=ExitCode.PRECONDITION)
+    assert 3 == len(list(tmp_path.iterdir()))
+
+
 def settings(cluster: Cluster) -> tuple[Any, ...]:
     listed = cluster.admin(cluster.nodes[0]).ListNamespaces(admin_pb2.ListNamespacesRequest()).namespaces
     return dict(cluster.info().settings), {each.name: (each.settings, each.pinned_slot) for each in listed}

@@ -120,8 +120,7 @@ def test_a_loaded_cluster_is_closed_saved_restored_and_recovered(tmp_path: Path)
         assert ["UNAUTHENTICATED"] * 3 == [outcome(node) for node in new.nodes]
 
     survivor = old.nodes[2].data
-    cluster = old.run("recover", survivor, "--dry-run").split()[1]
-    old.run("recover", survivor, "--to", tmp_path / "rescued", "--confirm", cluster)
+    old.run("recover", survivor, "--to", tmp_path / "rescued", "--yes")
     with new_cluster(tmp_path / "recovered", 1) as new:
         new.start_closed("boss", for_restore=True)
         new.run("backup", "restore", tmp_path / "rescued", user="boss")

@@ -20,7 +20,6 @@ from raftcache.server.offline.verify import DataDirectoryCheck
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.boot_ids import BootHistory
-from raftcache.storage.data_directory import read_identity
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.quarantine import quarantine
 from raftcache.storage.state.manifest import read_manifest, write_manifest
@@ -61,14 +60,14 @@ def disks(originals: Path, tmp_path: Path) -> Iterator[list[Path]]:
     shutil.rmtree(tmp_path)
 
 
-def run(*arguments: object, typed: str = "") -> Result:
-    return CliRunner().invoke(main, ["recover", *map(str, arguments)], input=typed, catch_exceptions=False)
+def run(*arguments: object) -> Result:
+    return CliRunner().invoke(main, ["recover", *map(str, arguments)], catch_exceptions=False)
 
 
 def recovered(*disks: Path) -> tuple[list[bytes], str]:
     """The values in the backup, and what the dry run called missing."""
     told, location = json.loads(run(*disks, "--dry-run", "-o", "json").stdout), disks[0].parent / "backup"
-    assert ExitCode.OK == run(*disks, "--to", location, typed=told["cluster"]).exit_code
+    assert ExitCode.OK == run(*disks, "--to", location, "--yes").exit_code
     archive = BackupArchive.all_in(str(location))[-1]
     shards = archive.manifest().shards.values()
     data = b"".join(b"".join(records) for shard in shards for _, records in archive.read_shard(shard))
@@ -169,10 +168,10 @@ def test_refused_state_is_the_last_resort(disks: list[Path]) -> None:
 
 
 def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:
-    """No backup is written in a dry run, without the cluster id, from two clusters, or while a node runs."""
+    """No backup is written in a dry run, without a confirmation, from two clusters, or while a node runs."""
     to = ("--to", tmp_path / "backup")
     assert ExitCode.OK == run(disks[0], *to, "--dry-run").exit_code
-    assert ExitCode.PRECONDITION == run(disks[0], *to, typed="yes").exit_code
+    assert ExitCode.PRECONDITION == run(disks[0], *to).exit_code
     BootHistory(OsDisk(), str(disks[1]), realm="staging").begin(0, 0)
     assert "different clusters" in run(*disks, *to).stderr
     lock = OsDisk().open(f"{disks[0]}/lock")
@@ -191,7 +190,7 @@ def test_log_of_another_node_costs_only_that_log(disks: list[Path]) -> None:
 def recovered_users(*arguments: Path | str) -> AuthTable:
     """The users in the backup from these directories, of which the first must have its identity."""
     first = Path(arguments[0])
-    done = run(*arguments, "--to", first.parent / "backup", "--confirm", read_identity(OsDisk(), str(first)).cluster)
+    done = run(*arguments, "--to", first.parent / "backup", "--yes")
     assert ExitCode.OK == done.exit_code, done.output
     archive = BackupArchive.all_in(str(first.parent / "backup"))[-1]
     return archive.read_auth(archive.manifest())
@@ -238,7 +237,7 @@ def test_each_slot_comes_from_the_youngest_shard(tmp_path: Path) -> None:
 
     def outcome(location: Path) -> tuple[list[tuple[int, int, str]], list[bytes]]:
         told = json.loads(run(disk, "--dry-run", "-o", "json").stdout)
-        assert ExitCode.OK == run(disk, "--to", location, typed=told["cluster"]).exit_code
+        assert ExitCode.OK == run(disk, "--to", location, "--yes").exit_code
         (archive,) = BackupArchive.all_in(str(location))
         manifest = verify_backup(archive)
         blocks = [(shard.head, block) for shard in manifest.shards.values() for block in archive.read_shard(shard)]

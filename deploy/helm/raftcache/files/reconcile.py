@@ -56,12 +56,18 @@ def raftcache(*words: str) -> Document:
     """
     done = subprocess.run(["raftcache", *words, "--output=json"], capture_output=True, text=True, check=False)
     if done.returncode:
-        raise (NotReadyError if done.returncode in RETRY_EXIT_CODES else StepError)(done.stderr.strip())
+        message = done.stderr.strip().replace("add --yes", "add --set confirmLoss=true")
+        raise (NotReadyError if done.returncode in RETRY_EXIT_CODES else StepError)(message)
     # A Python hook that a monitoring tool has injected into the pod may print before and after the document.
     document: Document = json.JSONDecoder().raw_decode(done.stdout, done.stdout.index('{"schema": "raftcache.'))[0]
     if "description" in document:
         log.info(document["description"])
     return document
+
+
+def confirmation(values: Document) -> list[str]:
+    """Returns the option that lets a command evict keys or lower the failure tolerance, if the values allow that."""
+    return ["--yes"] if values.get("confirmLoss") else []
 
 
 def pod_address(values: Document, ordinal: int) -> str:
@@ -113,8 +119,17 @@ def shrink(values: Document) -> None:
         raise StepError("`processes` cannot be lowered, because every node of a pod holds data")
     if leaving := [node["node"] for pod in surplus_pods(values, pods) for node in pods[pod]]:
         if "replicas" in values["clusterSettings"]:
-            raftcache("cluster", "set", "replicas", str(values["clusterSettings"]["replicas"]), "--wait")
-        raftcache("node", "decommission", *leaving, "--wait", "--reason=replicaCount was lowered")
+            raftcache(
+                "cluster",
+                "set",
+                "replicas",
+                str(values["clusterSettings"]["replicas"]),
+                "--wait",
+                *confirmation(values),
+            )
+        raftcache(
+            "node", "decommission", *leaving, "--wait", "--reason=replicaCount was lowered", *confirmation(values)
+        )
 
 
 def join(values: Document) -> None:
@@ -180,22 +195,23 @@ def configure(values: Document) -> None:
         raise NotReadyError("the backup is not restored yet")
     for name, value in values["clusterSettings"].items():
         # YAML reads `on` and `off` as booleans.
-        raftcache("cluster", "set", name, ("on" if value else "off") if isinstance(value, bool) else str(value))
-    apply_namespaces(values["namespaces"])
+        text = ("on" if value else "off") if isinstance(value, bool) else str(value)
+        raftcache("cluster", "set", name, text, *confirmation(values))
+    apply_namespaces(values)
     apply_roles(values["roles"] | {MANAGED_ROLE: {}})
     apply_users(values["users"])
 
 
-def apply_namespaces(wanted: dict[str, Document]) -> None:
-    """Creates the `wanted` namespaces, or changes their limits."""
+def apply_namespaces(values: Document) -> None:
+    """Creates the namespaces of the values, or changes their limits."""
     existing = {each["name"] for each in raftcache("namespace", "list")["namespaces"]}
-    for name, namespace in wanted.items():
+    for name, namespace in values["namespaces"].items():
         options = [f"--{option}={namespace[key]}" for key, option in NAMESPACE_OPTIONS.items() if key in namespace]
         if name not in existing:
             kind = [f"--{namespace['kind']}"] if "kind" in namespace else []
             raftcache("namespace", "create", name, *options, *kind)
         elif options:
-            raftcache("namespace", "set", name, *options)
+            raftcache("namespace", "set", name, *options, *confirmation(values))
 
 
 def apply_roles(wanted: dict[str, Document]) -> None:

@@ -1,0 +1,97 @@
+"""A command that costs data or failure tolerance says how much, and changes nothing unless it is confirmed."""
+
+from typing import Any
+
+import pytest
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit import options
+from raftcache.cli.toolkit.exits import ExitCode
+from tests.framework.cli.fake_admin import FakeAdmin
+from tests.framework.cli.shell import Run
+
+
+@pytest.fixture(autouse=True)
+def pages(admin: FakeAdmin, run: Run, monkeypatch: pytest.MonkeyPatch) -> admin_pb2.Namespace:
+    """A cache that is just above its limit. Shard 1 has voters in three zones, and the catalog has five voters."""
+    monkeypatch.setenv("RAFTCACHE_ENDPOINTS", admin.address)
+    (cluster,) = admin.clusters
+    for number in (4, 5):
+        cluster.nodes.add(node=number, name=f"n{number}", alive=True)
+        cluster.shards[0].replicas.add(node=number, membership="voter")
+    for node, zone in zip(cluster.nodes, "abcab", strict=True):
+        node.zone = zone
+    settings = admin_pb2.NamespaceSettings(keys_max=990, eviction=admin_pb2.EVICTION_LRU)
+    return admin.namespaces.namespaces.add(name="pages", keys=1000, used_bytes=4 << 20, settings=settings)
+
+
+def changes(admin: FakeAdmin) -> int:
+    """Returns the number of requests that would have changed a real cluster."""
+    return sum(not (getattr(each, "dry_run", False) or "List" in type(each).__name__) for each in admin.changes)
+
+
+@pytest.mark.parametrize(
+    ("command", "loss"),
+    [
+        ("namespace drop pages", "1,000 keys in 4MiB"),
+        ("namespace set pages --max-bytes 1M", "about 750 keys (75%)"),
+        ("namespace set pages --max-keys 4", "about 996 keys"),
+        ("cluster set replicas 1", "2 shards with 1 replica each, and lowers their failure tolerance from 2 to 0"),
+        ("shard replicas remove 0 n5", "from 2 to 1"),
+        ("shard replicas move 1 n3 n4", "zone a"),
+        ("node decommission n3", "2 of 3 zones"),
+    ],
+)
+def test_a_loss_needs_yes(run: Run, admin: FakeAdmin, command: str, loss: str) -> None:
+    """Input that is no terminal confirms nothing."""
+    refused = run(*command.split(), input="y\n")
+    assert (ExitCode.PRECONDITION, True, 0) == (refused.exit_code, loss in refused.stderr, changes(admin))
+    done = run(*command.split(), "--yes")
+    assert (ExitCode.OK, True, 1) == (done.exit_code, loss in done.stderr, changes(admin))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "namespace set pages --max-keys 990 --evict s3fifo",
+        "namespace set pages --max-keys none --max-bytes 4MiB",
+        "namespace set pages --max-keys 4 --evict none",
+        "cluster set replicas 5",
+        "shard replicas remove 0 n5 --dry-run",
+        "shard replicas move 1 n1 n4",
+        "node decommission n4",
+        "node drain n3",
+    ],
+)
+def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
+    """A deployment may apply the same settings again and again."""
+    assert ExitCode.OK == run(*command.split()).exit_code
+
+
+@pytest.mark.parametrize(
+    ("state", "command"),
+    [
+        ({"settings": {"eviction": "EVICTION_NONE"}}, "namespace set pages --evict ttl"),
+        ({"settings": {"eviction": "EVICTION_TTL"}}, "namespace set pages --evict lru"),
+        ({"silent_shards": [2]}, "namespace set pages --max-bytes 1GiB"),
+        ({"statistics_hidden": True}, "namespace set pages --max-bytes 1GiB"),
+        ({}, "bench --namespace pages --timeout 2s"),
+    ],
+)
+def test_an_indirect_or_uncertain_eviction_needs_yes(
+    run: Run, pages: admin_pb2.Namespace, state: dict[str, Any], command: str
+) -> None:
+    """A new policy enforces an old limit, unknown keys may exceed a new one, and a benchmark displaces real keys."""
+    pages.MergeFrom(admin_pb2.Namespace(**state))
+    refused = run(*command.split())
+    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "evict" in refused.stderr)
+
+
+@pytest.mark.parametrize(("typed", "expected"), [("y\n", 1), ("n\n", 0), ("\n", 0), ("", 0)])
+def test_a_terminal_is_asked(
+    run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch, typed: str, expected: int
+) -> None:
+    """The default is no."""
+    monkeypatch.setattr(options, "has_terminal", lambda: True)
+    assert "1,000 keys" in run("namespace", "drop", "pages", input=typed).stderr
+    assert expected == changes(admin)
