@@ -30,6 +30,7 @@ The modules that all layers may use:
 - `ids`: the types of ids and log positions.
 - `clock`: the clocks.
 - `time_budget`: limits on the time that one event-loop iteration takes.
+- `fair_queue`: a queue in which groups, such as remote hosts, take turns.
 - `labels`: the labels that name a node's failure domains.
 - `feature_level`: the number that lets two releases run in one cluster.
 - `version`: the release number.

@@ -14,14 +14,19 @@ Time comes from a `Clock`. The simulator's clock stands still during a turn, so 
 budget with a clock that advances whenever it is read.
 """
 
-from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from raftcache.clock import NS_PER_MS, Clock
+from raftcache.fair_queue import FairQueue
 
 TURN_BUDGET_NS = 10 * NS_PER_MS
 """The time that one component may use in one event-loop iteration. A node has about five such components, and each may
 overrun by one step. Together they stay below 100 ms, which is one Raft tick.
+"""
+ANONYMOUS_BUDGET_NS = 2 * NS_PER_MS
+"""The time that a server spends in one event-loop iteration on all connections that have not signed in. It is separate
+from the time for the others, who therefore never wait behind them.
 """
 
 
@@ -100,7 +105,8 @@ class SharedBudget:
                 return
             self._do_one_step()
 
-    Deferred callers continue in the order in which they were deferred. At least one step is done in every turn.
+    Deferred callers of one group continue in the order in which they were deferred, and groups take turns. At least one
+    step is done in every turn.
     """
 
     __slots__ = ("_budget", "_call_soon", "_just_resumed", "_running", "_waiting")
@@ -117,7 +123,7 @@ class SharedBudget:
         """Whether the budget of the current event-loop iteration has started. If so, `_next_turn` is scheduled."""
         self._just_resumed = False
         """Whether the next call of `spent` is the first one of a caller that was just resumed."""
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._waiting: FairQueue[Callable[[], None]] = FairQueue()
 
     def spent(self) -> bool:
         """Returns whether the time of this event loop iteration is used up.
@@ -133,7 +139,7 @@ class SharedBudget:
             return False
         return self._budget.spent()
 
-    def defer(self, resume: Callable[[], None]) -> None:
+    def defer(self, resume: Callable[[], None], group: str = "") -> None:
         """Schedules one call of `resume` for a later event loop iteration that has time left.
 
         The first call of `spent` inside `resume` returns False, so that the caller can do at least one step.
@@ -141,7 +147,8 @@ class SharedBudget:
         The queue has no limit, so each caller must have at most one entry in it. An entry cannot be cancelled: `resume`
         must cope with a connection that has closed meanwhile.
         """
-        self._waiting.append(resume)
+        # The wrapper keeps equal functions apart.
+        self._waiting.add(partial(resume), group)
         if not self._running:
             self._start_turn()
 
@@ -163,7 +170,7 @@ class SharedBudget:
         self._start_turn()
         for _ in range(len(self._waiting)):
             self._just_resumed = True
-            self._waiting.popleft()()
+            self._waiting.pop()()
             self._just_resumed = False
             if self._budget.spent():
                 return

@@ -13,9 +13,9 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final
 
-from raftcache.auth.password_verifier import host_of
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import OutcomeUnknown
+from raftcache.net.addresses import host_of
 
 WINDOW_NS: Final = 10 * NS_PER_SECOND
 """The length of a rate-limit window of the audit log. When a window ends, the log reports how many records it

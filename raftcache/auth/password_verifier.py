@@ -18,7 +18,6 @@ new connections by `DELAY_NS_MAX`, or have them refused while it keeps `ATTEMPTS
 
 import hashlib
 import hmac
-import ipaddress
 import secrets
 from collections import deque
 from collections.abc import Callable
@@ -28,6 +27,7 @@ from typing import Final, Protocol
 
 from raftcache.auth.hashing import matching_hash
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
+from raftcache.net.addresses import host_of
 
 FAILURES_WITHOUT_DELAY: Final = 3
 """How many different wrong passwords a host may try for one user before its attempts are delayed."""
@@ -250,17 +250,3 @@ class PasswordVerifier:
                 del pair.wrong[next(iter(pair.wrong))]
         for done in attempt.callbacks:
             done(matched)
-
-
-def host_of(address: str) -> str:
-    """Returns the host of the socket address `host:port`, under which rate limits count a client. That is its IPv4
-    address, or the /64 network of its IPv6 address, because a single machine usually owns that whole network.
-    """
-    host = address.rpartition(":")[0] or address
-    if not host.startswith("["):
-        return host
-    try:
-        ip = ipaddress.IPv6Address(host.strip("[]"))
-    except ValueError:
-        return host
-    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False))

@@ -9,7 +9,8 @@ Rules of this file:
 - The limits apply to all ports together. A client that meets a limit is told which one.
 - No client is trusted. When all connections together hold too much memory, the one that holds most is closed, and the
   others are not affected. Redis evicts its clients in the same way.
-- Connections that have not signed in go first, both when memory and when connections run out.
+- Connections that have not signed in go first, both when memory and when connections run out. Among them,
+  those of the remote host that holds most go first, so that a flood does not displace a client that is signing in.
 """
 
 import asyncio
@@ -21,9 +22,10 @@ from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
+from raftcache.fair_queue import FairQueue
 from raftcache.gateway.traffic import SlowCalls
 from raftcache.net.tls import ClientPortTls
-from raftcache.net.tls_server import OnRefused, TlsServer, take_over_sockets
+from raftcache.net.tls_server import WAITING_MAX, OnRefused, TlsServer, take_over_sockets
 
 TIMEOUT_CHECK_SECONDS: Final = 0.25
 """The interval at which a listener calls `ServedConnection.check_timeouts` on each of its connections."""
@@ -42,6 +44,10 @@ that their clients do not all reconnect at once.
 TLS_HANDSHAKES_MAX: Final = 48
 """The maximum number of TLS handshakes in progress on one port. Each takes 1 to 2 ms of CPU time and a round trip, so
 more of them would mostly wait for each other.
+"""
+TLS_WAITING_MAX: Final = 4_096
+"""The most connections of one port that wait for their TLS handshake, as when large pools reconnect at once. They also
+take at most an eighth of the file descriptors for clients.
 """
 TLS_HANDSHAKE_SECONDS: Final = 5.0
 KEEPALIVE_TIME_MS: Final = 60_000
@@ -161,8 +167,8 @@ class ClientLimiter:
         """The listeners that are open."""
         self.held_bytes = 0
         """The bytes of buffered requests and unsent responses in all connections."""
-        self.anonymous: dict[ServedConnection, None] = {}
-        """The connections whose clients must sign in and have not yet, oldest first. The protocol servers add a
+        self.anonymous: FairQueue[ServedConnection] = FairQueue()
+        """The connections whose clients must sign in and have not yet, by remote host. The protocol servers add a
         connection when it opens, and remove it when it signs in.
         """
         self._evicting = False
@@ -213,36 +219,48 @@ class ClientLimiter:
         """Subtracts all bytes that `connection` holds from the total, because it is closed or evicted."""
         self.charge(-connection.held_bytes)
         connection.held_bytes = 0
-        self.anonymous.pop(connection, None)
+        self.anonymous.discard(connection)
 
     def _evict(self) -> None:
         """Closes the connections that hold most memory, until the total is within the limit. Those that have not signed in
         go first.
         """
         self._evicting = False
+        self._evict_anonymous(self.held_bytes - self.limits.held_bytes_max)
         while self.held_bytes > self.limits.held_bytes_max:
-            anonymous = [each for each in self.anonymous if each.held_bytes]
-            candidates = anonymous or [each for port in self.listeners for each in port.connections]
+            candidates = [each for port in self.listeners for each in port.connections]
             largest = max(candidates, key=lambda each: each.held_bytes)
             assert largest.held_bytes, f"no connection holds the {self.held_bytes} bytes that are counted"
             largest.evict()
             self.release_connection(largest)
 
     def evict_anonymous(self) -> None:
-        """Closes connections that have not signed in, those with the most buffered bytes first, until together they
-        buffer at most an eighth of `held_bytes_max`. That keeps them from slowing down other clients, whose pipelines
-        are throttled once all connections buffer a quarter of it.
+        """Closes connections that have not signed in, until together they buffer at most an eighth of `held_bytes_max`.
+        That keeps them from slowing down other clients, whose pipelines are throttled at a quarter of it.
         """
-        excess = sum([each.held_bytes for each in self.anonymous]) - self.limits.held_bytes_max // 8
-        for connection in sorted(self.anonymous, key=lambda each: -each.held_bytes) if excess > 0 else []:
-            if excess > 0:
+        self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.held_bytes_max // 8)
+
+    def _evict_anonymous(self, excess: int) -> None:
+        """Closes connections that have not signed in until `excess` bytes are free: each time the largest of the host
+        that holds most.
+        """
+        if excess <= 0:
+            return
+        ranked: list[tuple[int, ServedConnection]] = []
+        for of_host in self.anonymous.groups.values():
+            host_bytes = 0
+            for connection in sorted(of_host, key=lambda each: each.held_bytes):
+                host_bytes += connection.held_bytes
+                ranked.append((host_bytes, connection))
+        for _, connection in sorted(ranked, key=lambda each: -each[0]):
+            if excess > 0 and connection.held_bytes:
                 excess -= connection.held_bytes
                 connection.evict()
                 self.release_connection(connection)
 
     def admit_connection(self, connection: ServedConnection, descriptor: int) -> bool:
         """Checks a new connection against the limits on connections and file descriptors, and makes it send an error if
-        it exceeds one. If there are connections that have not signed in, the oldest of them is closed instead.
+        it exceeds one. If there are connections that have not signed in, one of them is closed instead.
 
         Returns False if the connection must be closed at once, because too many others are already being refused.
         """
@@ -263,13 +281,13 @@ class ClientLimiter:
         return True
 
     def _close_oldest_anonymous(self) -> bool:
-        """Closes the oldest connection that has not signed in, to make room for a new one. Returns whether there was
-        one.
+        """Closes the oldest connection that has not signed in, of the host that has most of them. Returns whether
+        there was one.
         """
         if not self.anonymous:
             return False
-        oldest = next(iter(self.anonymous))
-        del self.anonymous[oldest]
+        oldest = self.anonymous.oldest_of_largest_group()
+        self.anonymous.discard(oldest)
         self.on_refused(oldest.address, "", "this connection has not signed in, and the node has too many connections")
         oldest.abort()
         return True
@@ -336,6 +354,7 @@ class ClientListener:
         """Returns a TLS server that takes over the sockets of the asyncio server `bound`, which must not have started
         serving.
         """
+        descriptors_max = self.limiter.limits.descriptors_max
         return TlsServer(
             take_over_sockets(bound, BACKLOG),
             self._make_connection,
@@ -343,6 +362,8 @@ class ClientListener:
             handshakes_max=TLS_HANDSHAKES_MAX,
             handshake_seconds=TLS_HANDSHAKE_SECONDS,
             on_refused=self.limiter.on_refused,
+            waiting_max=max(WAITING_MAX, min(TLS_WAITING_MAX, descriptors_max // 8)),
+            descriptors_max=descriptors_max,
         )
 
     def reload_tls(self, tls: ClientPortTls) -> None:

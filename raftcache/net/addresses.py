@@ -72,3 +72,17 @@ def interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:
     preferred = [each for each in found if each[0] == found[0][0]]
     others = [each for each in found if each[0] != found[0][0]]
     return [each for each in chain.from_iterable(zip_longest(preferred, others)) if each is not None]
+
+
+def host_of(address: str) -> str:
+    """Returns the host of the socket address `host:port`, under which rate limits count a client. That is its IPv4
+    address, or the /64 network of its IPv6 address, because a single machine usually owns that whole network.
+    """
+    host = address.rpartition(":")[0] or address
+    if not host.startswith("["):
+        return host
+    try:
+        ip = ipaddress.IPv6Address(host.strip("[]"))
+    except ValueError:
+        return host
+    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False))

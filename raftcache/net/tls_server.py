@@ -4,18 +4,21 @@ The event loop's own server drops a failed handshake silently: nothing is logged
 connection. Here the node learns whose certificate it refused, and the other side gets OpenSSL's alert with the reason.
 
 Rules of this file:
-- The owner gets a connection when its handshake is complete. At most `handshakes_max` are in progress and `WAITING_MAX`
+- The owner gets a connection when its handshake is complete. At most `handshakes_max` are in progress and `waiting_max`
   wait, so that half-open connections exhaust neither file descriptors nor memory.
 - A handshake begins only when the first TLS record has arrived completely. Connections that send less cannot keep
   others out.
+- Accepting never pauses for a limit, because in the kernel's queue every host would wait behind a flood.
 - Remote hosts are treated fairly. The next handshake goes to the host with the fewest in progress, and the host with
   the most waiting connections loses one first. While connections wait, slow handshakes are cancelled.
+- Among equals the newest connection goes first, so that nobody waits behind what a past flood has left.
 - `context` may be replaced at any time. Later connections get the new certificates, and established ones stay.
 - Established connections have no extra cost.
 """
 
 import asyncio
 import os
+import select
 import socket
 import ssl
 from collections import Counter
@@ -23,7 +26,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from raftcache.net.addresses import format_address
+from raftcache.fair_queue import FairQueue
+from raftcache.net.addresses import format_address, host_of
 from raftcache.net.tls_alerts import NOT_TLS, AlertKeepingContext, AlertKeepingSslObject, alert_of
 
 DEFER_ACCEPT_SECONDS = 10
@@ -35,10 +39,13 @@ CONTENDED_HANDSHAKE_SECONDS = 1.0
 8446 §2) and a few ms of CPU time on each side.
 """
 WAITING_MAX = 16
-"""The maximum number of accepted connections whose handshake has not begun. Each holds one file descriptor."""
-ACCEPTS_PER_TURN = 16
-"""The maximum number of connections accepted in one event loop iteration. Each may begin a handshake, which takes about
-a millisecond of CPU time."""
+"""The default for the most accepted connections whose handshake has not begun. Each holds one file descriptor."""
+ACCEPTS_PER_TURN = 128
+"""The most connections accepted in one event loop iteration. It far exceeds `HANDSHAKES_PER_TURN`, so that the kernel's
+queue empties even if connections arrive faster than handshakes end.
+"""
+HANDSHAKES_PER_TURN = 8
+"""The most handshakes begun in one event loop iteration. Each takes about a millisecond of CPU time."""
 TIMEOUT_CHECK_SECONDS = 0.1
 """The interval between two checks for slow handshakes and connections, while connections are waiting."""
 ALERT_LINGER_SECONDS = 1.0
@@ -117,7 +124,8 @@ class _PendingConnection:
     """An accepted TCP connection whose TLS handshake has not ended yet."""
 
     connection: socket.socket
-    address: tuple[str, int]
+    address: str
+    host: str
     since: float
     """The event loop's time at which the connection was accepted or, later, its handshake began."""
     awaited_bytes: int = 0
@@ -140,15 +148,15 @@ class TlsServer:
         handshakes_max: int,
         handshake_seconds: float,
         on_refused: OnRefused,
-        sheds: bool = False,
+        waiting_max: int = WAITING_MAX,
+        descriptors_max: int = 1 << 30,
     ) -> None:
         """Starts accepting TLS connections on `sockets`. `make` creates the asyncio protocol of each, and `on_refused`
         learns of failed handshakes. At most `handshakes_max` run at once, each for up to `handshake_seconds` and with
         two file descriptors.
 
-        `sheds` decides what happens when too many connections are ready for a handshake. If false, they stay in the
-        kernel's queue, which suits bursts of clients. If true, the excess is closed, so that no host has to wait in
-        that queue behind another.
+        Up to `waiting_max` further connections wait. Their number grows beyond `WAITING_MAX` only while new file
+        descriptors have numbers below `descriptors_max`.
         """
         self.context = context
         self._sockets = sockets
@@ -156,12 +164,15 @@ class TlsServer:
         self._handshakes_max = handshakes_max
         self._handshake_seconds = handshake_seconds
         self._on_refused = on_refused
-        self._sheds = sheds
+        self._waiting_max = waiting_max
+        self._descriptors_max = descriptors_max
         self._loop = asyncio.get_running_loop()
-        self._waiting: list[_PendingConnection] = []
-        """The connections whose handshake has not begun, in the order of their arrival."""
+        self._waiting: FairQueue[_PendingConnection] = FairQueue()
+        """The connections whose handshake has not begun, by remote host."""
+        self._ready: FairQueue[_PendingConnection] = FairQueue()
+        """Those of them whose first record has arrived."""
         self._handshakes: dict[asyncio.Task[None], _PendingConnection] = {}
-        self._check_scheduled = self._listening = self._closed = False
+        self._begin_scheduled = self._check_scheduled = self._listening = self._closed = False
         for listening in sockets:
             listening.setblocking(False)
             if hasattr(socket, "TCP_DEFER_ACCEPT"):  # Linux; a TLS client always speaks first
@@ -195,12 +206,9 @@ class TlsServer:
 
     def _accept(self, listening: socket.socket) -> None:
         """Accepts up to `ACCEPTS_PER_TURN` new connections from `listening`, and queues them for their TLS handshake.
-        It pauses accepting if too many wait and none may be dropped, or if the system is out of descriptors or memory.
+        It pauses accepting if the system is out of descriptors or memory.
         """
-        for _ in range(ACCEPTS_PER_TURN):
-            if len(self._waiting) >= WAITING_MAX and not self._drop_one():
-                self._pause()
-                return
+        for _ in range(min(ACCEPTS_PER_TURN, self._waiting_max // 2)):
             try:
                 arrived, address = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -211,8 +219,12 @@ class TlsServer:
                 self._loop.call_later(ACCEPT_RETRY_SECONDS, self._listen)
                 return
             arrived.setblocking(False)
-            self._waiting.append(_PendingConnection(arrived, address[:2], self._loop.time()))
-            self._peek(self._waiting[-1])
+            if len(self._waiting) >= (self._waiting_max if arrived.fileno() < self._descriptors_max else WAITING_MAX):
+                self._drop(self._waiting.oldest_of_largest_group())
+            remote = format_address(address[:2])
+            pending = _PendingConnection(arrived, remote, host_of(remote), self._loop.time())
+            self._waiting.add(pending, pending.host)
+            self._peek(pending)
 
     def _peek(self, pending: _PendingConnection) -> None:
         """Peeks at a new connection's bytes, and marks it ready for its handshake once the first TLS record is
@@ -234,52 +246,57 @@ class TlsServer:
             self._loop.add_reader(connection.fileno(), self._peek, pending)
         else:
             self._loop.remove_reader(connection.fileno())
-        self._begin_handshakes()
-
-    def _drop_one(self) -> bool:
-        """Makes space for a new connection by closing one that waits for its TLS handshake, from the remote host that
-        has the most. Returns False if none may be closed.
-        """
-        silent = [pending for pending in self._waiting if pending.awaited_bytes]
-        # A few are normal, because a first record may take two packets.
-        candidates = silent if len(silent) >= WAITING_MAX // 2 else self._waiting if self._sheds else []
-        if candidates:
-            counts = Counter(pending.address[0] for pending in candidates)
-            self._drop(max(candidates, key=lambda pending: counts[pending.address[0]]))
-        return bool(candidates)
+            self._ready.add(pending, pending.host)
+        self._schedule_handshakes()
 
     def _drop(self, pending: _PendingConnection) -> None:
-        """Closes a connection that waits for its handshake, and resumes accepting."""
-        self._waiting.remove(pending)
+        """Closes a connection that waits for its handshake."""
+        self._waiting.discard(pending)
+        self._ready.discard(pending)
         self._loop.remove_reader(pending.connection.fileno())
         pending.connection.close()
-        self._listen()
+
+    def _schedule_handshakes(self) -> None:
+        """Has `_begin_handshakes` called once in the next event loop iteration."""
+        if not self._begin_scheduled:
+            self._begin_scheduled = True
+            self._loop.call_soon(self._begin_handshakes)
 
     def _begin_handshakes(self) -> None:
-        """Starts the handshakes of ready connections, up to `handshakes_max`, preferring hosts that have the fewest in
-        progress.
-
-        If ready connections are left waiting, it cancels the handshakes that have failed or are slow.
-        """
-        ready = [pending for pending in self._waiting if not pending.awaited_bytes]
-        while ready and len(self._handshakes) < self._handshakes_max:
-            counts = Counter(pending.address[0] for pending in self._handshakes.values())
-            pending = min(ready, key=lambda pending: counts[pending.address[0]])
-            ready.remove(pending)
-            self._waiting.remove(pending)
+        """Starts the handshakes of some ready connections, or makes room for them."""
+        self._begin_scheduled = False
+        if self._waiting and not self._check_scheduled:
+            self._check_scheduled = True
+            self._loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+        for _ in range(min(HANDSHAKES_PER_TURN, len(self._ready))):
+            counts = Counter(pending.host for pending in self._handshakes.values())
+            host = min(reversed(self._ready.groups), key=counts.__getitem__)
+            # The last quarter is kept for hosts with few handshakes, so that they need not wait for a cancellation.
+            reserved = self._handshakes_max // 4
+            if len(self._handshakes) >= self._handshakes_max - (0 if counts[host] < reserved else reserved):
+                self._cancel_slow({each for each, count in counts.items() if count >= counts[host]})
+                return
+            pending = next(reversed(self._ready.groups[host]))
+            if _has_hung_up(pending.connection):
+                self._drop(pending)
+                continue
+            self._ready.discard(pending)
+            self._waiting.discard(pending)
             pending.since = self._loop.time()
             # No TaskGroup, because no coroutine could await it. The tasks are named, held here, and cancelled by
             # `close`.
             task = self._loop.create_task(self._handshake(pending), name="tls-handshake")
             self._handshakes[task] = pending
             task.add_done_callback(self._on_done)
-            self._listen()
-        for task, pending in self._handshakes.items() if ready else ():
-            if pending.refused or self._loop.time() - pending.since >= CONTENDED_HANDSHAKE_SECONDS:
+        if self._ready:
+            self._schedule_handshakes()
+
+    def _cancel_slow(self, hosts: set[str]) -> None:
+        """Cancels the slow handshakes of `hosts`, and all that have failed."""
+        for task, pending in self._handshakes.items():
+            is_slow = self._loop.time() - pending.since >= CONTENDED_HANDSHAKE_SECONDS
+            if pending.refused or (is_slow and pending.host in hosts):
                 task.cancel()
-        if self._waiting and not self._check_scheduled:
-            self._check_scheduled = True
-            self._loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
         """Drops the waiting connections that have not sent their first TLS record in time, and starts or cancels
@@ -289,14 +306,14 @@ class TlsServer:
         for pending in list(self._waiting):
             if pending.awaited_bytes and self._loop.time() - pending.since >= self._handshake_seconds:
                 self._drop(pending)
-        self._begin_handshakes()
+        self._schedule_handshakes()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         """Forgets the task of a TLS handshake that has ended, and starts the handshakes of waiting connections in its
         place.
         """
         del self._handshakes[task]
-        self._begin_handshakes()
+        self._schedule_handshakes()
 
     async def _handshake(self, pending: _PendingConnection) -> None:
         """Runs the TLS handshake of one connection. If it fails, it reports the reason to `on_refused` and sends the
@@ -313,7 +330,7 @@ class TlsServer:
             except ssl.SSLError as error:
                 pending.refused = True
                 certificate = describe_certificate(getattr(error, "certificate", b""))
-                self._on_refused(format_address(pending.address), certificate, describe_handshake_error(error))
+                self._on_refused(pending.address, certificate, describe_handshake_error(error))
                 await self._send_alert(duplicate, alert_of(error))
             except OSError:
                 return  # it hung up, or took too long
@@ -330,6 +347,13 @@ class TlsServer:
                     pass
         except OSError:  # TimeoutError is one
             return
+
+
+def _has_hung_up(connection: socket.socket) -> bool:
+    """Returns whether the other side has closed the connection, so that a handshake would waste CPU time."""
+    poll = select.poll()
+    poll.register(connection, getattr(select, "POLLRDHUP", 0))  # Linux
+    return bool(poll.poll(0))
 
 
 def _first_record_bytes(data: bytes) -> int:

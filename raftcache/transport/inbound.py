@@ -106,7 +106,6 @@ class PeerListener:
                 handshakes_max=TLS_HANDSHAKES_MAX,
                 handshake_seconds=self._local.settings.dial_timeout_ms / 1000,
                 on_refused=self._on_tls_refused,
-                sheds=True,
             )
         return bound[0], bound[1]
 

@@ -11,8 +11,8 @@ from raftcache.auth.password_verifier import (
     FORGET_FAILURES_NS,
     PAIRS_MAX,
     PasswordVerifier,
-    host_of,
 )
+from raftcache.net.addresses import host_of
 from tests.framework.auth import ManualHashScheduler, cheap_hash, password_of
 from tests.framework.fakes.clock import ManualClock
 

@@ -27,7 +27,7 @@ HANDSHAKES_MAX = 4
     ids=["one byte", "a part of a record", "not TLS", "stalled handshakes of another host"],
 )
 async def test_peer_does_not_wait_behind_strangers(sent: bytes, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer that dials after a hundred strangers gets in when at most one of them has left, although none ever times out."""
+    """A peer that dials after a hundred strangers gets in, although none ever times out."""
     for name in ("CONTENDED_HANDSHAKE_SECONDS", "ALERT_LINGER_SECONDS"):
         monkeypatch.setattr(tls_server, name, 600)
     authority = Authority()
@@ -41,7 +41,6 @@ async def test_peer_does_not_wait_behind_strangers(sent: bytes, source: str, mon
         handshakes_max=HANDSHAKES_MAX,
         handshake_seconds=600,
         on_refused=lambda *_: None,
-        sheds=True,
     )
     strangers = [socket.create_connection(address, source_address=(source, 0)) for _ in range(STRANGERS)]
     for stranger in strangers:
@@ -49,13 +48,8 @@ async def test_peer_does_not_wait_behind_strangers(sent: bytes, source: str, mon
     context = ssl.create_default_context(cadata=authority.chain.decode())
     context.check_hostname = False
     try:
-        async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
-            dialing = tasks.create_task(asyncio.open_connection(*address, ssl=context))
-            if source != address[0]:
-                while all(each.address[0] == source for each in server._waiting):  # noqa: ASYNC110 - a list tells nobody
-                    await asyncio.sleep(0)
-                strangers[0].close()
-            _, writer = await dialing
+        async with asyncio.timeout(20):
+            _, writer = await asyncio.open_connection(*address, ssl=context)
             assert len(server._handshakes) <= HANDSHAKES_MAX
             assert len(server._waiting) <= tls_server.WAITING_MAX
         writer.close()

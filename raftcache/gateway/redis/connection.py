@@ -19,6 +19,7 @@ import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
@@ -29,8 +30,8 @@ from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.net.addresses import format_address
-from raftcache.time_budget import TimeBudget
+from raftcache.net.addresses import format_address, host_of
+from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
@@ -46,6 +47,8 @@ never reads fills no buffer of the node or its kernel.
 """
 UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
 """A connection that has not signed in stops reading while this many bytes wait behind its running command."""
+UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
+"""The most commands that a connection parses in one event-loop iteration before it signs in."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
 """The maximum number of reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed. That makes 32 MiB, the largest
@@ -129,8 +132,8 @@ class RedisConnection(ClientSocket):
         self.certificate_names = self._listener.certificate_names(transport)
         self.client.access.sign_out()
         self.client.services.connected[self.client.id] = self.client
-        if not self.client.access.signed_in:
-            self.request_turn()
+        if not (self.client.access.signed_in or self._quitting):
+            self._require_sign_in(self.opened_ns)
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_TIME_MS // 1000)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_TIMEOUT_MS // 1000 // KEEPALIVE_PROBES)
@@ -144,6 +147,11 @@ class RedisConnection(ClientSocket):
         if not self._quitting:
             self._parser.feed(data)
             self.request_turn()
+            if self._sign_in_deadline_ns and self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
+                # In a flood, its turn may be many iterations away.
+                self._reading = False
+                self._transport.pause_reading()
+                self._report_memory()
         elif self._closed_ns:
             self.active_ns = self._listener.limiter.clock.monotonic_ns()
 
@@ -213,7 +221,10 @@ class RedisConnection(ClientSocket):
         """
         if not self._turn_requested:
             self._turn_requested = True
-            self._scheduler.add(self)
+            if self._sign_in_deadline_ns:
+                self._scheduler.add_anonymous(self)
+            else:
+                self._scheduler.add(self)
 
     def turn(self, now_ns: int) -> None:
         """Does the connection's work for one event-loop iteration: starts the received commands that may start, writes
@@ -279,7 +290,7 @@ class RedisConnection(ClientSocket):
             self._quitting = True
         parser, client = self._parser, self.client
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
-        for _ in range(TURN_COMMANDS_MAX):
+        for _ in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
             if self._quitting:
                 return True
             if not client.access.is_current():
@@ -312,12 +323,16 @@ class RedisConnection(ClientSocket):
             return False
         must_sign_in = self._parser.unauthenticated = not self.client.access.signed_in
         if must_sign_in and not self._sign_in_deadline_ns:
-            self._sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
-            self._listener.limiter.anonymous[self] = None
+            self._require_sign_in(now_ns)
         elif self._sign_in_deadline_ns and not must_sign_in:
             self._sign_in_deadline_ns = 0
-            self._listener.limiter.anonymous.pop(self, None)
+            self._listener.limiter.anonymous.discard(self)
         return True
+
+    def _require_sign_in(self, now_ns: int) -> None:
+        """Counts the connection as one that has not signed in, and starts its timeout."""
+        self._sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
+        self._listener.limiter.anonymous.add(self, host_of(self.address))
 
     def _report_memory(self) -> None:
         """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
@@ -417,11 +432,23 @@ class ConnectionScheduler:
         """The time that all connections together may use in one event-loop iteration."""
         self.ready: list[RedisConnection] = []
         """The connections that wait for their turn, in the order in which they are served."""
+        self._anonymous = SharedBudget(env.gateway.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
 
     def add(self, connection: RedisConnection) -> None:
         """Schedules a call of `connection.turn`, because the connection has commands to start or replies to write."""
         self.ready.append(connection)
         self.env.schedule()
+
+    def add_anonymous(self, connection: RedisConnection) -> None:
+        """Does what `add` does for a connection that has not signed in. Those have a time budget of their own, in which
+        their hosts take turns.
+        """
+        self._anonymous.defer(partial(self._serve_anonymous, connection), host_of(connection.address))
+
+    def _serve_anonymous(self, connection: RedisConnection) -> None:
+        """Gives a connection that has not signed in its turn."""
+        self.budget.restart()
+        self._serve(connection, self.env.gateway.clock.monotonic_ns())
 
     def turn(self) -> None:
         """Lets the waiting Redis connections start their commands and write their replies, until the time for this
@@ -434,8 +461,12 @@ class ConnectionScheduler:
             if position and self.budget.spent():
                 self.ready = ready[position:] + self.ready
                 break
-            try:
-                connection.turn(now_ns)
-            except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own
-                self.env.limiter.on_bug(error)
-                connection.abort()
+            self._serve(connection, now_ns)
+
+    def _serve(self, connection: RedisConnection, now_ns: int) -> None:
+        """Gives `connection` its turn, and aborts it if that raises."""
+        try:
+            connection.turn(now_ns)
+        except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own
+            self.env.limiter.on_bug(error)
+            connection.abort()

@@ -61,6 +61,7 @@ class RequestAccess:
             if request.match_info.route.resource not in self.public:
                 login = await self._checked_login(request)
                 self._authorizer.require_privilege(login, f"http {request.path}", Privilege.MONITOR)
+                connection_of(request).on_signed_in()
             response = await handler(request)
         except (Unauthenticated, PermissionDenied, Overloaded, Unavailable) as error:
             response = self._refusal(request, error)

@@ -13,6 +13,8 @@ Rules of this file:
 - A probe always gets a connection: beyond `CONNECTIONS_MAX` the longest idle one is closed. Otherwise a few forgotten
   scrapers could make an orchestrator restart a healthy node. That is why this port does not share the limits of the
   client ports.
+- Connections that have not signed in displace only each other once they have a quarter of the port, and the remote host
+  with the most loses one first.
 - While a response is being built or waits in the socket, that connection's next requests are not read.
 - The port begins one request in each event-loop iteration. The others wait unread, in the order of their arrival.
 """
@@ -27,6 +29,8 @@ from typing import Protocol, cast
 
 from raftcache.auth.login import Login
 from raftcache.clock import SystemClock
+from raftcache.fair_queue import FairQueue
+from raftcache.net.addresses import format_address, host_of
 from raftcache.net.tls_server import OnRefused, TlsServer, take_over_sockets
 from raftcache.server.http.supervisor_socket import is_from_own_account
 from raftcache.server.system.tls_reload import CertificateReloader
@@ -99,6 +103,8 @@ class AdminHttpServer:
         """The queue of work for requests. Its time budget is 0, so it runs one entry in each event-loop iteration."""
         self.connections: dict[HttpConnection, None] = {}
         """The open connections, least recently used first."""
+        self._anonymous: FairQueue[HttpConnection] = FairQueue()
+        """Those of them that have not signed in, by remote host."""
         self.new_protocol: Callable[[], asyncio.Protocol] | None = None
         """Creates the application's protocol for one connection. It is None until the application is loaded."""
         self.certificates = certificates
@@ -127,7 +133,6 @@ class AdminHttpServer:
                     handshakes_max=TLS_HANDSHAKES_MAX,
                     handshake_seconds=HEAD_SECONDS_MAX,
                     on_refused=self._on_refused,
-                    sheds=True,
                 )
             )
         self._load_timer = self._loop.call_later(LOAD_AFTER_SECONDS, self.load_application)
@@ -180,11 +185,19 @@ class AdminHttpServer:
             connection.abort()
 
     def mark_used(self, connection: "HttpConnection") -> None:
-        """Registers `connection` as the most recently used. Beyond the limit it closes the least recently used one."""
-        self.connections.pop(connection, None)
+        """Registers `connection` as the most recently used. Beyond the limit it closes another one."""
+        self.forget(connection)
+        if len(self.connections) >= self._connections_max:
+            is_crowded = len(self._anonymous) > self._connections_max // 4
+            (self._anonymous.oldest_of_largest_group() if is_crowded else next(iter(self.connections))).abort()
         self.connections[connection] = None
-        if len(self.connections) > self._connections_max:
-            next(iter(self.connections)).abort()
+        if not connection.signed_in:
+            self._anonymous.add(connection, connection.host)
+
+    def forget(self, connection: "HttpConnection") -> None:
+        """Stops counting `connection` against the limit."""
+        self.connections.pop(connection, None)
+        self._anonymous.discard(connection)
 
     async def wait_for_turn(self) -> None:
         """Returns in an event-loop iteration in which no other request begins. A handler calls it after waiting for
@@ -209,6 +222,10 @@ class HttpConnection(asyncio.Protocol):
         """Whether the client is this node's supervisor, which is trusted to state the address and certificate names of
         the real client.
         """
+        self.host = ""
+        """The client's remote host, or "" for the supervisor."""
+        self.signed_in = False
+        """Whether a request of this connection has had the right to monitor the cluster."""
         self.last_login: tuple[object, Login] | None = None
         """The credentials of the last request and their `Login`, so that a client signs in once for each connection."""
         self._transport: asyncio.Transport
@@ -232,6 +249,8 @@ class HttpConnection(asyncio.Protocol):
         if self.from_supervisor and not is_from_own_account(transport.get_extra_info("socket")):
             self.abort()
             return
+        if isinstance(peer := transport.get_extra_info("peername"), tuple):
+            self.host = host_of(format_address(peer[:2]))
         # The limits are low, so that `resume_writing` means that the client has read nearly all of the response.
         self._transport.set_write_buffer_limits(high=64 * 1024, low=0)
         self._set_timer(HEAD_SECONDS_MAX, self._on_request_timeout)
@@ -239,7 +258,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Unregisters the closed connection, cancels its timer, and lets the application cancel its request."""
-        self.server.connections.pop(self, None)
+        self.server.forget(self)
         if self._timer is not None:
             self._timer.cancel()
         if self._http is not None:
@@ -275,8 +294,13 @@ class HttpConnection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Closes the connection at once, without sending buffered data."""
-        self.server.connections.pop(self, None)
+        self.server.forget(self)
         self._transport.abort()
+
+    def on_signed_in(self) -> None:
+        """Protects this open connection from being displaced by those that have not signed in."""
+        self.signed_in = True
+        self.server.mark_used(self)
 
     def on_response_sent(self, *, keep_alive: bool) -> None:
         """Goes on with the next request, because the application has written a response. Without `keep_alive`, it only

@@ -22,7 +22,7 @@ from aiohttp import hdrs, web
 from raftcache.config.processes import hosted_nodes
 from raftcache.config.settings import Config
 from raftcache.net.addresses import parse_address
-from raftcache.server.http.application import AdminApplication, caller_of, live
+from raftcache.server.http.application import AdminApplication, caller_of, connection_of, live
 from raftcache.server.http.readiness import ReadinessCheck, readiness_report
 from raftcache.server.http.supervisor_socket import ACCESS_HEADER, CALLER_HEADER
 
@@ -80,6 +80,7 @@ class _SupervisorPages:
             kept = (name for name in (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE) if name in refusal.headers)
             headers = {name: refusal.headers[name] for name in kept}
             return web.Response(status=refusal.status, text=refusal.text, headers=headers)
+        connection_of(request).on_signed_in()
         texts = {name: response.text for name, response in responses.items() if response.status == 200}
         merged = merge_metrics({listen.advertised_admin: texts.get(name, "") for name, listen in self._nodes.items()})
         return web.Response(body=merged.encode(), headers={hdrs.CONTENT_TYPE: PROMETHEUS_TEXT})

@@ -48,8 +48,8 @@ def packed(*commands: Words) -> bytes:
 class Wire:
     """A simulated Redis client, which is also the transport of its connection. It returns an error reply as a `str`."""
 
-    def __init__(self, servers: "RedisServers", connection: RedisConnection) -> None:
-        self.servers, self.connection = servers, connection
+    def __init__(self, servers: "RedisServers", connection: RedisConnection, *, host: str = "127.0.0.1") -> None:
+        self.servers, self.connection, self.host = servers, connection, host
         self.received = bytearray()
         self.closed = False
         self._reader = hiredis.Reader(replyError=str)
@@ -79,7 +79,7 @@ class Wire:
 
     def get_extra_info(self, name: str) -> object:
         tcp = SimpleNamespace(fileno=lambda: 9, setsockopt=lambda *_: None)
-        return {"peername": ("127.0.0.1", 50_000), "sockname": ("127.0.0.1", 7403), "socket": tcp}.get(name)
+        return {"peername": (self.host, 50_000), "sockname": ("127.0.0.1", 7403), "socket": tcp}.get(name)
 
     def get_write_buffer_size(self) -> int:
         return 0

@@ -1,13 +1,14 @@
 """What a client can take from a Redis port before it has signed in."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.connection import SIGN_IN_TIMEOUT_NS
 from tests.framework.auth import password_of
-from tests.framework.gateway.redis_servers import SecuredServers, Wire
+from tests.framework.gateway.redis_servers import SecuredServers, Wire, packed
 
 ROOT = [b"AUTH", b"root", password_of("root")]
 
@@ -92,14 +93,66 @@ def test_unfinished_commands_of_strangers_take_an_eighth_of_the_memory() -> None
     assert (6, False) == (sum(not wire.closed for wire in flood), known.closed)
 
 
-def test_an_auth_whose_connection_was_closed_no_longer_counts_as_in_flight(servers: SecuredServers) -> None:
+def test_an_auth_that_waits_does_not_count_as_in_flight(servers: SecuredServers) -> None:
     """Guesses that wait for their check would otherwise use up `limits.in_flight_requests_max`."""
     wire, limiter = servers.anonymous(), servers.by_node[servers.nodes[1]].env.limiter
     wire.send("AUTH root guess")
     servers.nodes.run()
-    assert 1 == limiter.in_flight
+    assert (b"", 0) == (wire.received, limiter.in_flight)
     wire.connection.abort()
     servers.nodes.run()
     assert 0 == limiter.in_flight
     servers.tick()
     assert 0 == limiter.in_flight
+
+
+def flooded(servers: SecuredServers, count: int) -> list[Wire]:
+    """Returns connections from another host than that of all other clients. They count against the node's limit."""
+    server = servers.by_node[servers.nodes[1]]
+    listener = ClientListener(server.env.limiter, server.connect)
+    server.env.limiter.listeners.append(listener)
+    wires = []
+    for _ in range(count):
+        wires.append(Wire(servers, server.connect(listener), host="192.0.2.1"))
+        servers.nodes.run()
+    return wires
+
+
+@pytest.mark.parametrize("limit", [{"connections_max": 4}, {"held_bytes_max": 200_000}], ids=str)
+def test_a_flood_does_not_displace_a_client_of_another_host_that_is_signing_in(limit: dict[str, int]) -> None:
+    """That client's connection is both the oldest and the largest."""
+    servers = SecuredServers()
+    limiter, client = servers.by_node[servers.nodes[1]].env.limiter, servers.anonymous()
+    limiter.limits = replace(limiter.limits, **limit)
+    client.send(ROOT, [b"SET", b"k", bytes(10_000)])
+    flood = flooded(servers, 10)
+    for wire in flood:
+        wire.connection.data_received(b"*1\r\n$16000\r\n" + bytes(5_000))
+    servers.nodes.run()
+    limiter.evict_anonymous()
+    assert (False, True) == (client.closed, any(wire.closed for wire in flood))
+    assert [b"OK", b"OK"] == client.replies(2)
+
+
+def test_no_client_waits_behind_the_commands_of_strangers() -> None:
+    """Each reply to a stranger takes a whole turn here. Neither a user nor a new client waits for more than a few."""
+    servers = SecuredServers()
+    node, known, new, flood = servers.nodes[1], servers.signed_in("root"), servers.anonymous(), flooded(servers, 30)
+    write = Mock(side_effect=lambda _: node.clock.advance_ms(10))
+    for wire in flood:
+        wire.write = write
+        wire.send("PING")
+    known.send("PING")
+    new.send([b"AUTH", servers.auth.tokens["root"]], "PING")
+    while not (b"PONG" in known.received and b"PONG" in new.received):
+        assert node.scheduler.step()
+    assert write.call_count < 5
+
+
+def test_input_that_waits_for_its_turn_is_bounded_and_counted(servers: SecuredServers) -> None:
+    """The connection stops reading at once, because in a flood its turn comes late."""
+    wire = servers.anonymous()
+    wire.pause_reading = Mock()
+    wire.connection.data_received(packed("PING") * 2_000)
+    assert (1, True) == (wire.pause_reading.call_count, wire.connection.held_bytes > 20_000)
+    wire.connection.abort()

@@ -13,7 +13,8 @@ from raftcache.server.http import server as admin_http
 from raftcache.server.http.readiness import ReadinessCheck
 from raftcache.server.http.server import HEAD_BYTES_MAX, AdminHttpServer
 from raftcache.version import VERSION
-from tests.framework.network.admin_port import AdminPort, Response, ScrapesByTurn, node_pages, serving
+from tests.framework.auth import AuthBench
+from tests.framework.network.admin_port import AdminPort, Response, ScrapesByTurn, bearer, node_pages, serving
 from tests.framework.network.raw_http2_node import until
 
 
@@ -281,6 +282,17 @@ async def test_a_probe_gets_through_despite_idle_connections() -> None:
         assert 200 == (await probe.get("/livez"))[0]
         assert await idle.closed()
         assert 200 == (await scraper.get("/livez"))[0]
+
+
+async def test_a_flood_displaces_neither_a_user_nor_the_probe_of_another_host() -> None:
+    """The user even shares its host with the flood."""
+    auth = AuthBench()
+    async with serving(node_pages(authorizer=auth.authorizer), connections_max=8) as port:
+        scraper, probe, token = await port.open(), await port.open(source="127.0.0.2"), bearer(auth.tokens["root"])
+        assert 200 == (await scraper.get("/metrics", token))[0]
+        flood = [await port.open() for _ in range(10)]
+        assert await flood[3].closed()
+        assert (200, 200) == ((await scraper.get("/metrics", token))[0], (await probe.get("/livez"))[0])
 
 
 async def test_stopping_cuts_what_is_open() -> None:

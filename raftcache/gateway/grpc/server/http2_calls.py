@@ -505,7 +505,7 @@ class StreamCall(Http2Call):
         reader = self.reader
         assert reader is not None, "a stream that is not over has a reader"
         while handler.reading and not self.finished:
-            budget = self.connection.server.budget
+            budget = self.connection.budget()
             if reader.buffered and budget.spent():
                 self._deferred = True
                 budget.defer(self._read_deferred)

@@ -38,7 +38,7 @@ from raftcache.gateway.grpc.server.http2_calls import (
 )
 from raftcache.gateway.grpc.server.sign_in import LoginCache
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
-from raftcache.net.addresses import format_address
+from raftcache.net.addresses import format_address, host_of
 from raftcache.net.http2 import frames, grpc_wire
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM
@@ -56,6 +56,7 @@ from raftcache.net.http2.stream import (
     StreamReset,
     TrailersReceived,
 )
+from raftcache.time_budget import SharedBudget
 
 if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
@@ -75,6 +76,8 @@ largest, with the default `limits.batch_reply_bytes_max`.
 SLICE_BYTES: Final = 32 << 10
 """The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
 of the largest size."""
+ANONYMOUS_SLICE_BYTES: Final = 1 << 10
+"""The same for a connection that has not signed in. It is enough for the headers of a call that signs in."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """The size of the transport's write buffer at which it signals back-pressure. It is a few milliseconds of a gigabit
 link.
@@ -187,7 +190,7 @@ class GrpcConnection(asyncio.Protocol):
         if not self._authorizer.is_signed_in(self._login_of(b"")):
             self._anonymous = True
             if self._limit_error is None:
-                self.server.clients.anonymous[self] = None
+                self.server.clients.anonymous.add(self, host_of(self.address))
 
     def data_received(self, data: bytes) -> None:
         """Parses bytes from the client as HTTP/2, and starts or continues its gRPC calls. A Redis client that has
@@ -212,18 +215,25 @@ class GrpcConnection(asyncio.Protocol):
         else:
             self._parse(data)
 
+    def budget(self) -> SharedBudget:
+        """Returns the time budget for reading from this connection."""
+        return self.server.anonymous_budget if self._anonymous else self.server.budget
+
     def _parse(self, data: bytes) -> None:
         """Parses received bytes in slices and handles their events. If the time budget is spent, it pauses reading and
         defers the rest.
         """
-        budget = self.server.budget
-        for at in range(0, len(data), SLICE_BYTES):
+        at = 0
+        while at < len(data):
+            budget = self.budget()
             if budget.spent() and self._transport is not None:
                 self._unparsed = data[at:]
                 self._transport.pause_reading()
-                budget.defer(self._parse_deferred)
+                budget.defer(self._parse_deferred, host_of(self.address) if self._anonymous else "")
                 break
-            self._on_events(self.http2.receive(data[at : at + SLICE_BYTES], self.now_ns))
+            end = at + (ANONYMOUS_SLICE_BYTES if self._anonymous else SLICE_BYTES)
+            self._on_events(self.http2.receive(data[at:end], self.now_ns))
+            at = end
         self.flush()
 
     def _parse_deferred(self) -> None:
@@ -260,7 +270,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancels all calls of the closed connection, and removes it from its listener."""
-        self._transport = None
+        self._transport, self._unparsed = None, b""
         self._on_events(self.http2.end(0, ""))
         self._listener.unregister(self)
 
@@ -374,7 +384,7 @@ class GrpcConnection(asyncio.Protocol):
         signed_in = self._authorizer.is_signed_in(login)
         if signed_in and self._anonymous:
             self._anonymous = False
-            server.clients.anonymous.pop(self, None)
+            server.clients.anonymous.discard(self)
         if head.error is not None:
             return head.error
         if self._limit_error is not None:

@@ -31,7 +31,7 @@ from raftcache.gateway.grpc.server.sign_in import SignInGate
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.sender import OUT_BYTES_MAX
-from raftcache.time_budget import SharedBudget
+from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -68,6 +68,8 @@ class Http2GrpcServer:
         self._queue = CallQueue(handlers, clients, self, self.schedule)
         self.budget = SharedBudget(self.clock, self._call_soon)
         """The time that all connections and streams together may spend on received data in one event loop iteration."""
+        self.anonymous_budget = SharedBudget(self.clock, self._call_soon, ANONYMOUS_BUDGET_NS)
+        """The budget that replaces `budget` for the connections that have not signed in."""
         self.routes = self._all_routes()
         self.unknown_route = MethodRoute("unknown")
 

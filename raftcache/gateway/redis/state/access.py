@@ -146,7 +146,15 @@ class ClientAccess:
         # What is cut off here is too long to be valid, and so is the rest.
         name = user[: NAME_LENGTH_MAX + 1].decode("utf-8", "replace")
         login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1])
-        self._on_signed_in = done
+        limiter = self._env.limiter
+
+        def finish(error: CommandError | RaftCacheError | None) -> None:
+            limiter.in_flight += 1
+            done(error)
+
+        # While it waits, the command does not count as in flight. Otherwise guesses could use up that limit.
+        limiter.in_flight -= 1
+        self._on_signed_in = finish
         self._check_credentials(
             login, self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
         )

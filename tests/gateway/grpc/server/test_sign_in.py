@@ -352,3 +352,22 @@ async def test_a_stranger_that_reads_no_refusals_is_disconnected(scene: Scene) -
     async with asyncio.timeout(30):
         await until(lambda: not bench.connections)
     assert 0 == bench.clients.held_bytes
+
+
+async def test_a_user_does_not_wait_behind_the_calls_of_strangers(scene: Scene) -> None:
+    """Each refusal takes a whole turn here, and the user has its response before most of them."""
+    bench = await scene.start()
+    user, strangers = await scene.connect(sign_in=True), [await scene.connect() for _ in range(30)]
+    refusals, started = [], asyncio.Event()
+
+    def on_refusal(*_: object, **fields: object) -> None:
+        started.set()
+        refusals.append(fields)
+        scene.clock.advance_ms(10)
+
+    scene.auth.authorizer.audit.record = on_refusal
+    for stranger in strangers:
+        stranger.call()
+    await started.wait()
+    assert "0" == await scene.call(user)
+    assert len(refusals) < len(bench.connections) // 2

@@ -15,7 +15,7 @@ from raftcache.net import tls_server
 from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
-from tests.framework.gateway.grpc_server import ServerHarness, serving, witnessed
+from tests.framework.gateway.grpc_server import ServerHarness, serving, until, witnessed
 from tests.framework.network.certificates import Authority
 
 
@@ -173,6 +173,27 @@ async def test_stalled_handshakes_are_evicted_for_new_clients(monkeypatch: pytes
     for _, writer in silent:
         writer.close()
     await bench.stop(0)
+
+
+@pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2", "127.0.1.{}"], ids=["same host", "another", "many"])
+async def test_a_client_does_not_wait_behind_stalled_handshakes(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It gets the first handshake that becomes free, although many more have arrived before it."""
+    monkeypatch.setattr(tls_server, "CONTENDED_HANDSHAKE_SECONDS", 600)
+    issued = Authority().issue("node.test")
+    bench = await serving(tls=ClientPortTls(issued.chain, issued.key))
+    server = bench.server._server
+    server._handshakes_max, server._handshake_seconds = 2, 600
+    with contextlib.ExitStack() as stack:
+        for number in range(1, 41):
+            stalled = socket.create_connection(("127.0.0.1", bench.port), source_address=(source.format(number), 0))
+            stack.enter_context(stalled).send(STALLED_HANDSHAKE)
+        async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+            await until(lambda: len(server._waiting) == 38)
+            client = tasks.create_task(shown(bench.port))
+            await until(lambda: len(server._waiting) == 39)
+            next(iter(server._handshakes)).cancel()
+            assert await client
+        await bench.stop(0)
 
 
 async def test_port_that_could_not_accept_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
