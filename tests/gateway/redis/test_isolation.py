@@ -1,8 +1,14 @@
 """A user with one prefix can use the commands on whole databases and servers, and they show nothing of other users."""
 
+from dataclasses import replace
+from unittest.mock import Mock
+
 import pytest
 
 from raftcache.auth.roles import Access, ChannelGrant, Privilege, Role
+from raftcache.gateway.redis.execution.pacing import run_at_once
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX, PLAIN
 from raftcache.statemachine.indexes.slot_index import cursor_of
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
@@ -74,6 +80,51 @@ def test_keyspace_events_are_filtered_by_key_and_database(servers: SecuredServer
     root.call("SET m:{t}a 2")
     root.call("SET b:{t}a 1")
     assert b"b:{t}a" == wire.replies(2)[1][3]
+
+
+def deliver_event(wire: Wire, key: bytes) -> None:
+    pubsub = wire.connection.client.services.pubsub
+    run_at_once(pubsub.deliver(PLAIN, b"__keyspace@0__:" + key, b"set", ("redis-0", key), [0]))
+
+
+def test_an_event_of_a_foreign_key_has_no_effect_on_a_subscriber(servers: SecuredServers) -> None:
+    """Its memory, or the end of its connection, would tell whether the name matches its pattern."""
+    wire = servers.signed_in("ada")
+    for each in (wire, servers.signed_in("root")):
+        each.call("PSUBSCRIBE __keyspace@0__:*secret")
+    client, before = wire.connection.client, wire.connection.client.held_bytes
+    servers.auth.add_user("bob")  # Messages now wait until the subscriber has looked up its rights again.
+    deliver_event(wire, b"o:secret")
+    assert before == client.held_bytes
+    wire.get_write_buffer_size = lambda: BACKLOG_BYTES_MAX + 1
+    deliver_event(wire, b"o:secret")
+    assert not wire.closed
+    deliver_event(wire, b"m:secret")
+    assert wire.closed
+
+
+@pytest.mark.interpreted
+def test_no_work_for_a_subscriber_depends_on_a_foreign_name(
+    servers: SecuredServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It could measure how long its patterns take to be found and matched."""
+    wire, matches = servers.signed_in("ada"), Mock(return_value=False)
+    refused = wire.pipeline("SUBSCRIBE __keyspace@0__:m", "PSUBSCRIBE __keyspace@0__:o*")
+    assert ["NOPERM"] * 2 == [each[:6] for each in refused]
+    wire.call("PSUBSCRIBE __keyspace@0__:m*")
+    monkeypatch.setattr(GlobPattern, "matches", matches)
+    for key in (b"m;foreign", b"m:own"):
+        deliver_event(wire, key)
+    matches.assert_called_once_with(b"__keyspace@0__:m:own")
+
+
+def test_foreign_channels_do_not_count_against_the_size_of_a_reply(servers: SecuredServers) -> None:
+    """The error would tell that a foreign name matches the pattern."""
+    servers.limits = servers.limits[0], replace(servers.limits[1], batch_reply_bytes_max=500)
+    servers.attach(servers.nodes[1])
+    servers.signed_in("root").call("SUBSCRIBE o:" + "x" * 500)
+    assert "batch_reply_bytes_max" in servers.signed_in("root").call("PUBSUB CHANNELS o:*")
+    assert [] == servers.signed_in("ada").call("PUBSUB CHANNELS o:*")
 
 
 def test_pubsub_shows_only_the_channels_of_the_user(servers: SecuredServers) -> None:

@@ -21,7 +21,14 @@ from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
-from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
+from raftcache.gateway.redis.state.subscriptions import (
+    PATTERN,
+    PLAIN,
+    SHARDED,
+    TOO_MANY,
+    encode_push,
+    pack_count_request,
+)
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_value
 
 NAME_BYTES_MAX: Final = 1024
@@ -173,38 +180,30 @@ def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
     _check_names(arguments)
 
 
-def _query_subscribers(
-    client: RedisClient, request: list[bytes], reply: Callable[[dict[bytes, int]], object]
-) -> object:
+def _query_subscribers(client: RedisClient, query: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> object:
     """Counts subscribers for a PUBSUB subcommand, and returns a deferred reply that `reply` builds from the counts by
-    name. `request` holds the kind of subscription, a glob pattern and, optionally, names that replace the pattern.
+    name. `query` is that of `pack_count_request`.
 
     For a standalone client it counts on all nodes. In cluster mode it counts only on this node, because cluster clients
     add the nodes up.
     """
-    env = client.env
+    env, request = client.env, pack_count_request(client.access.permissions, query)
 
     def add_up(done: Callable[[object], None], responses: list[bytes | RaftCacheError]) -> None:
-        env.pacer.run(_sum_subscribers(client, responses, reply), done)
+        env.pacer.run(_sum_subscribers(responses, reply), done)
 
     if client.mode == "cluster":
         return DeferredReply(
-            lambda done: client.services.pubsub.count_subscribers(
-                pack(request), lambda response: add_up(done, [response])
-            )
+            lambda done: client.services.pubsub.count_subscribers(request, lambda response: add_up(done, [response]))
         )
     return DeferredReply(
-        lambda done: client.services.pubsub.count_requests.send(
-            pack(request), lambda found: add_up(done, [*found.values()])
-        )
+        lambda done: client.services.pubsub.count_requests.send(request, lambda found: add_up(done, [*found.values()]))
     )
 
 
-def _sum_subscribers(
-    client: RedisClient, responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]
-) -> Steps:
+def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
     """Adds up the nodes' subscriber counts by name, yielding after each page, and returns what `reply` builds from the
-    totals. It leaves out the names that the client's user may not see.
+    totals.
     """
     totals: dict[bytes, int] = {}
     for response in responses:
@@ -215,8 +214,7 @@ def _sum_subscribers(
         for page in unpack(response):
             parts = unpack(page)
             for name, count in zip(parts[::2], parts[1::2], strict=True):
-                if client.access.may_see_channel(name):
-                    totals[name] = totals.get(name, 0) + int(count)
+                totals[name] = totals.get(name, 0) + int(count)
             yield
     return reply(totals)
 

@@ -17,7 +17,7 @@ from raftcache.auth.audit import AuditKind
 from raftcache.auth.authorizer import DEFAULT_USER, Authorizer
 from raftcache.auth.hashing import SECRET_BYTES_MAX
 from raftcache.auth.login import Login
-from raftcache.auth.permissions import Permissions
+from raftcache.auth.permissions import Permissions, prefix_end
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
@@ -321,15 +321,32 @@ class ClientAccess:
 
     def may_subscribe(self, name: bytes, *, is_pattern: bool) -> bool:
         """Returns whether the user may subscribe to the channel or pattern `name`. A pattern must match only channels
-        that the user may subscribe to. Keyspace events need the right to read some key, and no right on channels.
+        that the user may subscribe to. Keyspace events need the right to read a key that they may be about.
         """
         permissions = self.permissions
         if name.startswith(KEYSPACE_PREFIX):
-            return any(permissions.in_namespace(each).readable.ranges for each in DATABASE_NAMESPACES)
+            return permissions.all_keys or self._may_get_events(name, is_pattern=is_pattern)
         subscribable = permissions.subscribable
         if is_pattern and not subscribable.everything:
             return subscribable.covers_prefix(literal_prefix(name))
         return subscribable.contains(name)
+
+    def _may_get_events(self, name: bytes, *, is_pattern: bool) -> bool:
+        """Returns whether the keyspace channel `name`, or the literal prefix of that pattern, fits a readable key.
+
+        Subscriptions are looked up by these bytes before rights are checked. Many subscriptions to a guessed foreign name
+        would therefore slow the node measurably if the guess was right.
+        """
+        prefix = literal_prefix(name) if is_pattern else name
+        for database, namespace in enumerate(DATABASE_NAMESPACES):
+            readable = self.permissions.in_namespace(namespace).readable
+            of_key, of_event = b"__keyspace@%d__:" % database, b"__keyevent@%d__:" % database
+            if prefix.startswith(of_key):
+                key = prefix[len(of_key) :]
+                return bool(readable.intersect(key, prefix_end(key))) if is_pattern else readable.contains(key)
+            if readable.ranges and (of_key.startswith(prefix) or of_event.startswith(prefix[: len(of_event)])):
+                return True
+        return False
 
     def may_receive(self, namespace: str, name: bytes) -> bool:
         """Returns whether the client may get a keyspace event about the key `name` in `namespace` or, if `namespace`
@@ -343,14 +360,6 @@ class ClientAccess:
             return self.permissions.in_namespace(namespace).readable.contains(name)
         # A node that has not yet heard that access control is on lets anybody publish to those channels.
         return not name.startswith(KEYSPACE_PREFIX) and self.permissions.subscribable.contains(name)
-
-    def may_see_channel(self, name: bytes) -> bool:
-        """Returns whether PUBSUB may tell the user about the subscribers of the channel or pattern `name`."""
-        permissions = self.permissions
-        if name.startswith(KEYSPACE_PREFIX):
-            # Such a name may hold the name of a key.
-            return permissions.all_keys
-        return permissions.subscribable.contains(name) or permissions.publishable.contains(name)
 
     # --- The audit log ------------------------------------------------------------------------------------------------
 

@@ -159,20 +159,16 @@ class ClientState:
             self._pending.append(pending)
         self.charge(len(reply))
 
-    def push_message(self, namespace: str, name: bytes, data: bytes) -> bool:
-        """Sends the encoded pub/sub message `data`, and returns True, unless the client may not get it. It is a keyspace
-        event about the key `name` in `namespace` or, if `namespace` is "", was published to the channel `name`.
+    def push_message(self, namespace: str, name: bytes, data: bytes) -> None:
+        """Sends the encoded pub/sub message `data`, which `ClientAccess.may_receive(namespace, name)` has allowed.
 
-        While the client's rights are not known, the message waits in `withheld`.
+        If the client's rights may have changed, the message waits in `withheld` to be checked again.
         """
         if self.withheld or not self.access.is_current():
             self.withheld.append((namespace, name, data))
             self.charge(len(data))
-        elif self.access.may_receive(namespace, name):
-            self.push(data)
         else:
-            return False
-        return True
+            self.push(data)
 
     def release_withheld(self) -> None:
         """Sends the next few withheld messages that the client may get, and drops the others among them. The client's

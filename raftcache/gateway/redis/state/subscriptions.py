@@ -8,6 +8,8 @@ Rules of this file:
   at a time.
 - A subscriber gets only what its user may read at that moment. One that has lost the right to a subscription is
   disconnected, as in Redis.
+- Rights come first. A name that a user may not see meets neither its patterns nor its limits, because their effects
+  would reveal the name.
 """
 
 from collections import deque
@@ -16,6 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftcache.auth.permissions import Permissions, PrefixSet
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
@@ -50,6 +53,14 @@ def encode_push(parts: list[object], protocol: int) -> bytes:
     """Encodes a pub/sub message or confirmation: as a push in RESP3, and as an array in RESP2."""
     data = encode(parts, protocol)
     return b">" + data[1:] if protocol == 3 else data
+
+
+def pack_count_request(permissions: Permissions, query: list[bytes]) -> bytes:
+    """Returns the request that counts subscribers for a user with `permissions`. `query` holds a kind of subscription, a
+    glob pattern and, optionally, names that replace the pattern.
+    """
+    prefixes = permissions.subscribable.prefixes + permissions.publishable.prefixes
+    return pack([pack(prefixes), b"all keys" if permissions.all_keys else b"", *query])
 
 
 class PubSub:
@@ -163,9 +174,8 @@ class PubSub:
     def count_subscribers(self, request: bytes, done: RelayCallback) -> None:
         """Counts the subscribers of channels or patterns on this node, and calls `done` with the response.
 
-        The request is a packed list of a kind of subscription, a glob pattern and, optionally, names that replace the
-        pattern. The response is `TOO_MANY`, or a packed list of pages. Each page is a packed list in which names and
-        their numbers of subscribers alternate.
+        The request comes from `pack_count_request`. The response is `TOO_MANY`, or a packed list of pages. Each page is
+        a packed list in which names and their numbers of subscribers alternate.
         """
         self._env.pacer.run(self._count_in_steps(request), partial(_respond, done))
 
@@ -173,13 +183,16 @@ class PubSub:
         """Counts this node's subscribers of the channels or patterns that a packed PUBSUB request selects, yielding
         after each name. Returns the packed names and counts, or `TOO_MANY` if they would not fit into a reply.
         """
-        kind, glob, *names = unpack(request)
+        prefixes, all_keys, kind, glob, *names = unpack(request)
+        visible = PrefixSet(unpack(prefixes))
         subscribers, pattern = self._subscribers[kind], GlobPattern(glob)
         pages: list[bytes] = []
         page: list[bytes] = []
         size = 0
         for name in list(dict.fromkeys(names) or subscribers):
-            if names or pattern.matches(name):
+            # The name of a keyspace channel may hold the name of a key.
+            is_visible = bool(all_keys) if name.startswith(KEYSPACE_PREFIX) else visible.contains(name)
+            if is_visible and (names or pattern.matches(name)):
                 page += [name, b"%d" % len(subscribers.get(name, {}))]
                 size += len(name)
             if size > self._env.gateway.settings.batch_reply_bytes_max:
@@ -301,13 +314,22 @@ class PubSub:
             if length > len(channel):
                 continue
             for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
-                if pattern.glob.startswith(pattern_prefix) and pattern.matches(channel):
+                if (
+                    pattern.glob.startswith(pattern_prefix)
+                    and self._has_reader(pattern, subject)
+                    and pattern.matches(channel)
+                ):
                     yield from self._push_to_subscribers(
                         PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], subject, receivers
                     )
                 yield
         yield
         return None
+
+    def _has_reader(self, pattern: GlobPattern, subject: tuple[str, bytes]) -> bool:
+        """Returns whether some subscriber of `pattern` may read `subject` (see `deliver`)."""
+        subscribers = self._subscribers[PATTERN].get(pattern.glob, {})
+        return any(each.access.may_receive(subject[0], subject[1]) for each in subscribers)
 
     def _push_to_subscribers(
         self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
@@ -318,7 +340,8 @@ class PubSub:
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):
             connection = client.connection
-            if name not in client.subscriptions.get(kind, {}):
+            if name not in client.subscriptions.get(kind, {}) or not client.access.may_receive(subject[0], subject[1]):
+                yield
                 continue
             if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:
                 reason = f"a subscriber is more than {BACKLOG_BYTES_MAX} bytes behind"
@@ -328,8 +351,8 @@ class PubSub:
                 continue
             if client.protocol not in encoded:
                 encoded[client.protocol] = encode_push(parts, client.protocol)
-            if client.push_message(subject[0], subject[1], encoded[client.protocol]):
-                receivers[0] += 1
+            client.push_message(subject[0], subject[1], encoded[client.protocol])
+            receivers[0] += 1
             yield
         return None
 
