@@ -51,14 +51,25 @@ def _check_names(names: list[bytes], *, channels: bool = False) -> None:
 
 
 def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription to keyspace events is confirmed
-    only once this node follows the changes of all shards, so that it misses no later event.
+    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription is confirmed only once all nodes
+    will count it. One to keyspace events also waits until this node follows the changes of all shards.
     """
     env, names = client.env, arguments[1:]
     _refuse_in_multi(client)
     _check_names(names, channels=kind == PLAIN)
+    env.relay.require_cluster()
+
+    def leased(done: Callable[[object], None], error: RaftCacheError | None) -> None:
+        if error is None:
+            env.pacer.run(_add_subscriptions(client, kind, names), done)
+        else:
+            done(error)
+
+    def subscribe(done: Callable[[object], None]) -> None:
+        client.services.pubsub.nodes.acquire_lease(partial(leased, done))
+
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
-        return env.pacer.deferred_reply(_add_subscriptions(client, kind, names))
+        return DeferredReply(subscribe)
 
     def entered(done: Callable[[object], None], reply: object) -> None:
         client.services.pubsub.keyspace_subscriptions -= 1
@@ -70,7 +81,7 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
             return
         # Keep the watcher open while the names before the keyspace channel are subscribed.
         client.services.pubsub.keyspace_subscriptions += 1
-        env.pacer.run(_add_subscriptions(client, kind, names), partial(entered, done))
+        subscribe(partial(entered, done))
 
     return DeferredReply(lambda done: client.services.notifier.watch(partial(watching, done)))
 
@@ -189,26 +200,23 @@ def _query_subscribers(client: RedisClient, query: list[bytes], reply: Callable[
     """
     env, request = client.env, pack_count_request(client.access.permissions, query)
 
-    def add_up(done: Callable[[object], None], responses: list[bytes | RaftCacheError]) -> None:
-        env.pacer.run(_sum_subscribers(responses, reply), done)
+    def add_up(done: Callable[[object], None], outcome: list[bytes] | bytes | RaftCacheError) -> None:
+        if isinstance(outcome, RaftCacheError):
+            done(outcome)
+        else:
+            env.pacer.run(_sum_subscribers([outcome] if isinstance(outcome, bytes) else outcome, reply), done)
 
     if client.mode == "cluster":
-        return DeferredReply(
-            lambda done: client.services.pubsub.count_subscribers(request, lambda response: add_up(done, [response]))
-        )
-    return DeferredReply(
-        lambda done: client.services.pubsub.count_requests.send(request, lambda found: add_up(done, [*found.values()]))
-    )
+        return DeferredReply(lambda done: client.services.pubsub.count_subscribers(request, partial(add_up, done)))
+    return DeferredReply(lambda done: client.services.pubsub.count_on_all_nodes(request, partial(add_up, done)))
 
 
-def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
+def _sum_subscribers(responses: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> Steps:
     """Adds up the nodes' subscriber counts by name, yielding after each page, and returns what `reply` builds from the
     totals.
     """
     totals: dict[bytes, int] = {}
     for response in responses:
-        if isinstance(response, RaftCacheError):
-            raise response
         if response == TOO_MANY:
             raise refusal("ERR the channel names take more than limits.batch_reply_bytes_max")
         for page in unpack(response):

@@ -11,10 +11,11 @@ Of the node:
 - `services`: bundles the four services below for the commands.
 - `databases`: maps Redis databases to namespaces.
 - `subscriptions`: pub/sub subscriptions and the delivery of messages.
+- `subscriber_nodes`: leases that tell which nodes may have subscribers.
 - `notifications`: keyspace events.
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `script_cache`: the sources of each user's Lua scripts.
-- `broadcast`: sends a message to all nodes, for pub/sub, the topology and the script cache.
+- `broadcast`: sends a message to all nodes, for settings, the topology and the script cache.
 - `slow_log`: the latest commands that took long.
 - `stats`: the counters that INFO reports.
 """

@@ -2,6 +2,7 @@
 Raft log.
 
 Rules of this file:
+- A node may miss a message, so no count and no safety may rest on it. `subscriber_nodes` gathers whole answers.
 - Nothing is retried. A node gets a message at most once, and gets the messages of one sender in order.
 - A node for which a message has timed out still gets later messages, but no sender waits for it until it responds
   again.

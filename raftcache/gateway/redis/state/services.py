@@ -23,7 +23,7 @@ class RedisServices:
         """The clients whose sockets are open, by client id."""
         self.databases: Databases = Databases(catalog, env.settings)
         self.topology: RedisTopology = RedisTopology(env, self.databases)
-        self.pubsub: PubSub = PubSub(env)
+        self.pubsub: PubSub = PubSub(env, self.connected)
         self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.databases, self.connected)
         env.gateway.authorizer.subscribe(self._on_rights_changed)
 

@@ -25,9 +25,9 @@ from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
 from raftcache.gateway.redis.protocol.replies import encode
-from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.subscriber_nodes import OnResponses, SubscriberNodes
 from raftcache.node.relay import RelayCallback
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
@@ -47,6 +47,9 @@ DELIVERY_BYTES: Final = 1024
 """The memory of one entry in the delivery queue, without its messages."""
 TOO_MANY: Final = b"too many"
 """The response to a request for subscriber counts whose channel names would not fit into a reply."""
+
+_PUBLISH_TOPIC: Final = b"redis.publish"
+_COUNT_TOPIC: Final = b"redis.channels"
 
 
 def encode_push(parts: list[object], protocol: int) -> bytes:
@@ -68,12 +71,13 @@ class PubSub:
     all nodes, and delivers incoming messages to local subscribers.
     """
 
-    def __init__(self, env: RedisEnv) -> None:
+    def __init__(self, env: RedisEnv, connected: dict[int, ClientState]) -> None:
         self.keyspace_subscriptions = 0
         """The number of subscriptions to keyspace events, which are those whose name begins with `KEYSPACE_PREFIX`."""
         self._subscribers: dict[bytes, dict[bytes, dict[ClientState, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
         """The subscribed clients by kind of subscription, and then by channel or pattern."""
         self._env = env
+        self._connected = connected
         self._patterns: dict[int, dict[bytes, dict[bytes, GlobPattern]]] = {}
         """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
         channel is matched only against the patterns whose prefix it begins with."""
@@ -81,13 +85,25 @@ class PubSub:
         """The pending deliveries, each with its size in bytes and its callback. The first one is running."""
         self._queued_bytes = 0
         self._draining = False
-        self._messages = Broadcast(env.gateway, env.relay, b"redis.publish", self._on_messages)
-        self.count_requests = Broadcast(env.gateway, env.relay, b"redis.channels", self.count_subscribers)
-        """Sends the requests of `count_subscribers` to all nodes."""
+        self.nodes: SubscriberNodes = SubscriberNodes(env, self._has_subscribers, self._disconnect_all)
+        env.relay.handlers[_PUBLISH_TOPIC] = self._on_messages
+        env.relay.handlers[_COUNT_TOPIC] = self.count_subscribers
+
+    def _has_subscribers(self) -> bool:
+        """Returns whether any client of this node has a subscription."""
+        return any(self._subscribers.values())
+
+    def _disconnect_all(self) -> None:
+        """Disconnects all subscribers, because other nodes may no longer count them."""
+        reason = "subscribers are disconnected, because this node was paused or cut off from the catalog (shard 0)"
+        for client in [each for each in self._connected.values() if each.subscriptions]:
+            self._env.limiter.on_refused(client.connection.address, "", reason)
+            self.unsubscribe_all(client)
+            client.connection.quit()
 
     def subscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Subscribes `client` to the channel or pattern `name`, unless it is subscribed already. `kind` is `PLAIN`,
-        `PATTERN` or `SHARDED`.
+        `PATTERN` or `SHARDED`. `SubscriberNodes.acquire_lease` must have succeeded.
         """
         if name in client.subscriptions.get(kind, {}):
             return
@@ -98,6 +114,7 @@ class PubSub:
         self._subscribers[kind].setdefault(name, {})[client] = None
         self.keyspace_subscriptions += int(name.startswith(KEYSPACE_PREFIX))
         _charge_subscription(client, _subscription_bytes(kind, name))
+        self.nodes.start_timer()
 
     def unsubscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Ends the subscription of `client` to the channel or pattern `name`. Does nothing if there is none."""
@@ -171,6 +188,10 @@ class PubSub:
         """Returns how many channels or patterns of this kind have a subscriber on this node."""
         return len(self._subscribers[kind])
 
+    def count_on_all_nodes(self, request: bytes, done: OnResponses) -> None:
+        """Calls `done` with the responses of `count_subscribers` on all nodes that have subscribers, or with an error."""
+        self.nodes.query(_COUNT_TOPIC, request, done)
+
     def count_subscribers(self, request: bytes, done: RelayCallback) -> None:
         """Counts the subscribers of channels or patterns on this node, and calls `done` with the response.
 
@@ -205,9 +226,9 @@ class PubSub:
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def publish(self, messages: list[bytes], done: Callable[[int], None]) -> None:
-        """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers. Each message
-        is a packed list of kind, channel and text.
+    def publish(self, messages: list[bytes], done: Callable[[object], None]) -> None:
+        """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers, or with
+        `OutcomeUnknown`. Each message is a packed list of kind, channel and text.
 
         Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
         """
@@ -222,16 +243,21 @@ class PubSub:
         with suppress(RaftCacheError):
             self._broadcast(messages, lambda _: None)
 
-    def _broadcast(self, messages: list[bytes], done: Callable[[int], None]) -> None:
+    def _broadcast(self, messages: list[bytes], done: Callable[[object], None]) -> None:
         """Sends packed pub/sub messages to all nodes, this one included, and calls `done` with the total number of
         subscribers that received them.
         """
-        self._messages.send(pack(messages), lambda responses: done(sum(map(int, responses.values()))))
+
+        def add_up(outcome: list[bytes] | RaftCacheError) -> None:
+            done(outcome if isinstance(outcome, RaftCacheError) else sum(map(int, outcome)))
+
+        self.nodes.send_once(_PUBLISH_TOPIC, pack(messages), add_up)
 
     def _on_messages(self, messages: bytes, done: RelayCallback) -> None:
         """Queues the messages that a node has published for delivery to this node's subscribers. It drops them if the
         queue is too large.
         """
+        self.nodes.check_lease()
         if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 2:
             reason = "a published message was dropped: undelivered messages hold half of limits.in_flight_bytes_max"
             self._env.limiter.on_refused("", "", reason)

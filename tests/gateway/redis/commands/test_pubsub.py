@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import Compacted
+from raftcache.gateway.redis.state.subscriber_nodes import GRANT_NS
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
 
@@ -31,20 +32,58 @@ def test_messages_reach_all_nodes_and_are_counted() -> None:
     assert [1, []] == publisher.pipeline("PUBLISH news 4", "PUBSUB CHANNELS")
 
 
-def test_a_silent_node_delays_one_message() -> None:
-    """When the node responds again, its subscribers are counted again."""
+def test_a_count_without_a_node_that_keeps_its_subscribers_is_an_error() -> None:
+    """Only the counting node misses its responses. A lock library would take the lower count for a free lock."""
+    servers = RedisServers()
+    wire, holder = servers.connect(servers.nodes[3]), servers.connect(servers.nodes[1])
+    holder.call("SUBSCRIBE lock")
+    servers.nodes.lose_answers = lambda call: call.target == servers.nodes[1].node
+    replies = wire.pipeline("PUBSUB NUMSUB lock", "PUBLISH lock m")
+    assert (["TRYAGAIN", "UNCERTAIN"], False) == ([str(each).split()[0] for each in replies], holder.closed)
+    servers.nodes.lose_answers = lambda call: False
+    assert [[b"lock", 1], 1] == wire.pipeline("PUBSUB NUMSUB lock", "PUBLISH lock m")
+
+
+@pytest.mark.parametrize("grantors_restart", [False, True])
+def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grantors_restart: bool) -> None:
+    """No command fails at the other nodes, and later ones do not wait. The node itself takes no new subscriber."""
+    servers = RedisServers()
+    away, *others = servers.nodes
+    holder = servers.connect(away)
+    holder.call("SUBSCRIBE lock")
+    servers.nodes.isolate(away)
+    for node in others if grantors_restart else []:
+        servers.attach(node)
+    wire = servers.connect(others[0])
+    assert ([b"lock", 0], True) == (wire.call("PUBSUB NUMSUB lock"), holder.closed)
+    servers.connect(others[1]).call("SUBSCRIBE lock")
+    assert 1 == wire.call("PUBLISH lock m")
+    before_ns = others[0].clock.monotonic_ns()
+    assert [[b"lock", 1], 1] == wire.pipeline("PUBSUB NUMSUB lock", "PUBLISH lock m")
+    assert before_ns == others[0].clock.monotonic_ns()
+    assert "TRYAGAIN" in servers.connect(away).call("SUBSCRIBE lock")
+
+
+def test_a_silent_node_without_subscribers_delays_one_message() -> None:
+    """Its connection stays open, as that of a paused process does."""
     servers = RedisServers()
     here, silent = servers.nodes[3], servers.nodes[1]
     publisher = servers.connect(here)
-    servers.connect(silent).call("SUBSCRIBE c")
     servers.nodes.lose_answers = lambda call: call.target == silent.node
-    publisher.call("PUBLISH c 1")
+    assert 0 == publisher.call("PUBLISH c 1")
     before_ns = here.clock.monotonic_ns()
     assert (0, before_ns) == (publisher.call("PUBLISH c 2"), here.clock.monotonic_ns())
-    servers.nodes.lose_answers = lambda call: False
-    publisher.call("PUBLISH c 3")
-    assert 1 == publisher.call("PUBLISH c 4")
-    assert set() == servers.by_node[here].services.pubsub._messages._silent
+
+
+@pytest.mark.parametrize(("count", "receivers"), [(1, 1), (3, 0)])
+def test_a_paused_node_disconnects_the_subscribers_that_others_may_have_left_out(count: int, receivers: int) -> None:
+    """They get no further message. A single node keeps them."""
+    servers = RedisServers(count)
+    node = servers.nodes[1]
+    holder = servers.connect(node)
+    holder.call("SUBSCRIBE lock")
+    node.clock.advance_ns(GRANT_NS)
+    assert (receivers, not receivers) == (servers.connect(node).call("PUBLISH lock m"), holder.closed)
 
 
 @pytest.mark.parametrize(
@@ -99,6 +138,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     subscriber.call("PSUBSCRIBE __keyevent@*")
     (watcher,) = watches.watchers
     wire.call("SET a v")
+    servers.by_node[node].services.pubsub.nodes._lease_ends_ns = 1 << 62  # However long the elections take.
     servers.nodes.isolate(node)
     wire.pipeline("SET b v", "SELECT 1", "SET c v")
     servers.until(lambda: watcher.ended)

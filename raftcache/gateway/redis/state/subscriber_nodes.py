@@ -1,0 +1,265 @@
+"""Knows which nodes may have subscribers, so that a count over all nodes is whole or an error, and outlives a dead node.
+
+A silent node may be dead, or may still have subscribers. A lease tells the two apart (Gray and Cheriton, 1989):
+
+- A node has subscribers only while a majority of the *grantors*, the nodes of the catalog's voters, renews its lease.
+  When the lease ends, it disconnects them.
+- A count leaves a node out only if a majority of the grantors has no lease for it. The two majorities intersect.
+- Grants are kept in memory, and need no leader. A grantor that has restarted, or sees other grantors than before, assumes
+  that every node has just got a lease. It responds only to nodes that see the same grantors.
+
+Caveats: a paused node disconnects its subscribers only when it runs again. A partition that begins just as a voter of the
+catalog is replaced can leave a majority of the old grantors on one side, and of the new ones on the other.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.gateway.redis.protocol.packing import pack, unpack
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.node.relay import RelayCallback
+
+TICK_NS: Final[int] = 100 * NS_PER_MS
+"""The interval at which the lease and the commands that wait for other nodes are checked."""
+RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
+LEASE_NS: Final[int] = 3 * NS_PER_SECOND
+"""How long a node keeps its subscribers after it has sent the last successful request for a lease."""
+GRANT_NS: Final[int] = 3_500 * NS_PER_MS
+"""How long a grantor remembers a lease. It exceeds `LEASE_NS` by a tick, and by 11 % for the drift of clocks."""
+TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
+"""How long a command waits for other nodes. It outlasts a dead node's grant, and is below clients' timeouts of 5 s."""
+
+_TOPIC: Final = b"redis.subscriber_lease"
+_NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
+
+OnResponses = Callable[[list[bytes] | RaftCacheError], None]
+
+
+class _NodesRequest:
+    """A message for all nodes with subscribers, and their responses so far."""
+
+    def __init__(self, topic: bytes, message: bytes, done: OnResponses, begun_ns: int, *, is_query: bool) -> None:
+        self.topic = topic
+        self.message = message
+        self.done = done
+        self.begun_ns = begun_ns
+        self.is_query = is_query
+        """Whether the message has no effect, so that it may be repeated."""
+        self.responses: dict[NodeId, bytes] = {}
+        self.missing: set[NodeId] = set()
+        """The nodes whose responses are still needed."""
+        self.in_flight: set[NodeId] = set()
+
+
+class SubscriberNodes:
+    """Keeps this node's lease, grants those of others, and sends messages to the nodes that may have subscribers."""
+
+    def __init__(self, env: RedisEnv, has_subscribers: Callable[[], bool], disconnect_all: Callable[[], None]) -> None:
+        self._env = env
+        self._clock = env.gateway.clock
+        self._has_subscribers = has_subscribers
+        self._disconnect_all = disconnect_all
+        self._lease_ends_ns = 0
+        self._renewal_due_ns = 0
+        self._waiting: deque[tuple[int, Callable[[RaftCacheError | None], None]]] = deque()
+        """The deadlines and callbacks of the subscriptions that wait for a lease."""
+        self._grants: dict[NodeId, int] = {}
+        """The time at which each lease that this node has granted ends."""
+        self._granted_among = b""
+        """The grantors as this node saw them when it last responded as one."""
+        self._requests: dict[_NodesRequest, None] = {}
+        self._silent: set[NodeId] = set()
+        """The nodes that were left out, and have not responded since. For them, the grantors are asked at once."""
+        self._ticking = False
+        env.relay.handlers[_TOPIC] = self._on_lease_request
+
+    # --- This node's lease --------------------------------------------------------------------------------------------
+
+    def acquire_lease(self, done: Callable[[RaftCacheError | None], None]) -> None:
+        """Calls `done` with None once this node may add subscribers, or with an error after `TIMEOUT_NS`."""
+        now_ns = self._clock.monotonic_ns()
+        if self._lease_ends_ns - now_ns > LEASE_NS - 2 * RENEW_EVERY_NS:
+            done(None)
+            return
+        self._waiting.append((now_ns + TIMEOUT_NS, done))
+        self._maybe_renew(now_ns)
+        self.start_timer()
+
+    def check_lease(self) -> None:
+        """Disconnects this node's subscribers if its lease has ended. A sole grantor cannot be left out, and keeps them."""
+        has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
+        if has_ended and self._has_subscribers() and self._grantors() != [self._env.relay.node]:
+            self._disconnect_all()
+
+    def _maybe_renew(self, now_ns: int) -> None:
+        """Asks the grantors for a lease, if that is due."""
+        if now_ns >= self._renewal_due_ns:
+            self._renewal_due_ns = now_ns + RENEW_EVERY_NS
+            self._ask_grantors([self._env.relay.node], lambda _: self._on_granted(now_ns + LEASE_NS))
+
+    def _on_granted(self, ends_ns: int) -> None:
+        """Extends the lease, and confirms the subscriptions that wait for it."""
+        # A new lease does not cover the time since the old one has ended.
+        self.check_lease()
+        self._lease_ends_ns = max(self._lease_ends_ns, ends_ns)
+        while self._waiting and self._clock.monotonic_ns() < ends_ns:
+            self._waiting.popleft()[1](None)
+
+    # --- Grantors -----------------------------------------------------------------------------------------------------
+
+    def _grantors(self) -> list[NodeId]:
+        """Returns the grantors in order, or none if this node belongs to no cluster."""
+        try:
+            catalog = self._env.relay.require_engine().metadata.shards.get(CATALOG_SHARD)
+        except Unavailable:
+            return []
+        return [] if catalog is None else sorted([each.node for each in catalog.voters()])
+
+    def _ask_grantors(self, renewed: list[NodeId], done: Callable[[set[NodeId]], None]) -> None:
+        """Renews the leases of `renewed` or, if that is empty, finds the nodes that may have one, which `done` gets. It is
+        called only if a majority responds.
+        """
+        grantors = self._grantors()
+        responses: list[bytes] = []
+
+        def on_response(outcome: bytes | RaftCacheError) -> None:
+            if isinstance(outcome, bytes):
+                responses.append(outcome)
+                if len(responses) == len(grantors) // 2 + 1:
+                    done(_decode_nodes(b" ".join(responses)))
+
+        message = pack([_encode_nodes(grantors), _encode_nodes(renewed)])
+        for node in grantors:
+            self._env.relay.send(node, _TOPIC, message, on_response, self._clock.monotonic_ns() + LEASE_NS)
+
+    def _on_lease_request(self, message: bytes, done: RelayCallback) -> None:
+        """Responds to `_ask_grantors` as a grantor."""
+        grantors, renewed = unpack(message)
+        if grantors != _encode_nodes(self._grantors()):
+            done(Unavailable("the nodes disagree about the voters of the catalog"))
+            return
+        now_ns, granted = self._clock.monotonic_ns(), _decode_nodes(renewed)
+        if grantors != self._granted_among:
+            self._granted_among = grantors
+            granted.update(self._env.relay.require_engine().metadata.nodes)
+        for node in sorted(granted):
+            self._grants[node] = now_ns + GRANT_NS
+        if renewed:
+            done(b"")
+        else:
+            self._grants = {each: ends_ns for each, ends_ns in self._grants.items() if now_ns < ends_ns}
+            done(_encode_nodes(list(self._grants)))
+
+    # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
+
+    def query(self, topic: bytes, message: bytes, done: OnResponses) -> None:
+        """Sends a `message` that has no effect. `done` gets the responses of all nodes with subscribers, or `Unavailable`.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
+        """
+        self._env.relay.require_cluster()
+        request = _NodesRequest(topic, message, done, self._clock.monotonic_ns(), is_query=True)
+        self._requests[request] = None
+        self._ask_grantors([], partial(self._on_holders, [request]))
+        self.start_timer()
+
+    def send_once(self, topic: bytes, message: bytes, done: OnResponses) -> None:
+        """Sends `message` to every node, at most once and in order. `done` gets the responses of all nodes with subscribers
+        that it has reached, or `OutcomeUnknown`.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
+        """
+        request = _NodesRequest(topic, message, done, self._clock.monotonic_ns(), is_query=False)
+        request.missing = {*self._env.relay.require_engine().metadata.nodes, self._env.relay.node}
+        self._requests[request] = None
+        self._send(request)
+        if request.missing & self._silent:
+            self._ask_grantors([], partial(self._on_holders, [request]))
+        self.start_timer()
+
+    def _send(self, request: _NodesRequest) -> None:
+        """Sends the message to the missing nodes to which it is not on its way."""
+        for node in sorted(request.missing - request.in_flight):
+            request.in_flight.add(node)
+            on_response = partial(self._on_response, request, node)
+            self._env.relay.send(node, request.topic, request.message, on_response, request.begun_ns + TIMEOUT_NS)
+
+    def _on_response(self, request: _NodesRequest, node: NodeId, outcome: bytes | RaftCacheError) -> None:
+        """Records a node's response. A message that has certainly not arrived has no receivers there."""
+        request.in_flight.discard(node)
+        if isinstance(outcome, bytes):
+            request.responses[node] = outcome
+        elif request.is_query or not outcome.definite:
+            return
+        self._silent.discard(node)
+        request.missing.discard(node)
+        self._maybe_finish(request)
+
+    def _on_holders(self, requests: list[_NodesRequest], holders: set[NodeId]) -> None:
+        """Lets `requests`, which began before the grantors were asked, wait only for the `holders` of leases."""
+        holders.add(self._env.relay.node)
+        for request in [each for each in requests if each in self._requests]:
+            if request.is_query:
+                request.missing = holders - set(request.responses)
+                self._send(request)
+            else:
+                self._silent |= request.missing - holders
+                request.missing &= holders
+            self._maybe_finish(request)
+
+    def _maybe_finish(self, request: _NodesRequest) -> None:
+        """Passes the responses on if none is missing."""
+        if not request.missing and request in self._requests:
+            del self._requests[request]
+            request.message = b""  # A silent node's RPC keeps the request until its deadline.
+            request.done(list(request.responses.values()))
+
+    def _fail(self, request: _NodesRequest) -> None:
+        """Ends a request whose time is up with an error."""
+        del self._requests[request]
+        reason = _NO_MAJORITY
+        if request.missing:
+            reason = f"node {min(request.missing)} may have subscribers, and does not respond: see `raftcache status`"
+        request.done(Unavailable(reason) if request.is_query else OutcomeUnknown(reason))
+
+    # --- The timer ----------------------------------------------------------------------------------------------------
+
+    def start_timer(self) -> None:
+        """Schedules the next tick, if this node has subscribers or a command waits. A new subscription must call it."""
+        if not self._ticking and (self._requests or self._waiting or self._has_subscribers()):
+            self._ticking = True
+            self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
+
+    def _tick(self) -> None:
+        """Maintains the lease, ends what has waited too long, and asks the grantors about nodes that are late."""
+        self._ticking = False
+        self.start_timer()
+        self.check_lease()
+        now_ns = self._clock.monotonic_ns()
+        while self._waiting and self._waiting[0][0] <= now_ns:
+            self._waiting.popleft()[1](Unavailable(_NO_MAJORITY))
+        if self._waiting or self._has_subscribers():
+            self._maybe_renew(now_ns)
+        here = self._env.relay.node
+        # This node's own handler always responds, however long its queue is.
+        waiting = [each for each in self._requests if each.missing != {here} or here not in each.in_flight]
+        for request in waiting:
+            if now_ns - request.begun_ns >= TIMEOUT_NS and request in self._requests:
+                self._fail(request)
+        if late := [each for each in waiting if TICK_NS <= now_ns - each.begun_ns < TIMEOUT_NS]:
+            self._ask_grantors([], partial(self._on_holders, late))
+
+
+def _encode_nodes(nodes: list[NodeId]) -> bytes:
+    """Returns node ids as decimal numbers, separated by spaces."""
+    return " ".join([str(node) for node in nodes]).encode()
+
+
+def _decode_nodes(data: bytes) -> set[NodeId]:
+    """Returns the node ids that `_encode_nodes` has encoded."""
+    return {NodeId(int(each)) for each in data.split()}
