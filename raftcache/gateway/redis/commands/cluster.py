@@ -63,6 +63,8 @@ def _serve_with_topology(
         if topology.is_partial() and keyword(arguments[1]) != b"INFO":
             done(CommandError(_DOWN))
         else:
+            if keyword(arguments[1]) != b"INFO":
+                client.knows_slots_ns = topology.settled_ns
             done(describe(client, list(topology.members.values())))
 
     return DeferredReply(lambda done: topology.refresh(partial(on_refreshed, done)))

@@ -23,7 +23,7 @@ from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.dispatch.multi_shard import (
     FanoutRounds,
     ShardOperations,
-    fan_out,
+    fan_out_whole,
     is_transient,
     shards_served,
 )
@@ -225,7 +225,9 @@ def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs DBSIZE. Returns a deferred reply that adds up the shards' numbers of keys in the client's database. Only
     the keys that the user may read count.
     """
-    return fan_out(client, partial(_dbsize_rounds if readable_keys(client).everything else count_readable_keys, client))
+    return fan_out_whole(
+        client, partial(_dbsize_rounds if readable_keys(client).everything else count_readable_keys, client)
+    )
 
 
 def _dbsize_rounds(client: RedisClient) -> FanoutRounds:

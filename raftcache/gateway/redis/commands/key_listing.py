@@ -57,6 +57,8 @@ class ScanOptions:
     count: int
     type_name: str | None
     """The value of the option TYPE in lower case, or None if keys of all types are wanted."""
+    slots: int = -1
+    """The slots of a sharded database that the scan covers, as a bit mask. By default those are all."""
 
     def wants(self, value_type: ValueType) -> bool:
         """Returns whether keys that hold `value_type` belong in the reply."""

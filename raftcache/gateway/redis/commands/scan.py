@@ -11,13 +11,14 @@ A cursor names no shard, so it stays valid when a shard is split.
 """
 
 from collections.abc import Callable, Generator
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Final
 
 from raftcache.auth.permissions import KeyRange, PrefixSet, prefix_end
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.fanout import draw_key, page_of
+from raftcache.gateway.fanout import draw_key, page_of, shards_of_namespace
 from raftcache.gateway.redis.commands.key_listing import (
     CURSOR_END,
     SCAN_WINDOW_SLOTS,
@@ -27,11 +28,20 @@ from raftcache.gateway.redis.commands.key_listing import (
     run_scan,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, ShardOperations, fan_out, shards_served
+from raftcache.gateway.redis.dispatch.multi_shard import (
+    FanoutRounds,
+    ShardOperations,
+    covers_own_slots_only,
+    fan_out,
+    fan_out_whole,
+    require_known_slots,
+    shards_served,
+)
 from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, in_steps, parse_integer
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
 from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.gateway.redis.state.topology import ScanPosition
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
@@ -150,8 +160,28 @@ def _scan(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs SCAN: parses the cursor and the options MATCH, COUNT and TYPE, and returns a deferred reply that reads the
     next keys from the shards. Raises: `CommandError` for invalid arguments.
     """
+    return fan_out(client, partial(_scan_from_cursor, client, parse_scan(arguments)))
+
+
+def _scan_from_cursor(client: RedisClient, options: ScanOptions) -> FanoutRounds:
+    """Returns the reply of SCAN. A cluster client's scan covers the slots that this node had when it began."""
     rounds = _scan_rounds if readable_keys(client).everything else _filtered_scan_rounds
-    return fan_out(client, partial(rounds, client, parse_scan(arguments)))
+    topology, user = client.services.topology, client.access.permissions.user_id
+    start = topology.scan_cursors.use(user, options.cursor)
+    if start is None:
+        if not covers_own_slots_only(client):
+            return (yield from rounds(client, options))
+        if options.cursor:
+            raise CommandError(
+                "ERR invalid cursor: this node has not issued it, or has forgotten it; scan again from 0"
+            )
+        require_known_slots(client)
+        start = ScanPosition(0, topology.own_slots, 0)
+    reply = yield from rounds(client, replace(options, cursor=start.position, slots=start.slots))
+    assert isinstance(reply, list), f"a scan returned {reply!r}"
+    if position := int(reply[0]):
+        reply[0] = b"%d" % topology.scan_cursors.add(user, ScanPosition(position, start.slots, options.cursor))
+    return reply
 
 
 def _selected(entries: list[KeyEntry], options: ScanOptions) -> list[bytes]:
@@ -163,8 +193,8 @@ def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
     """Reads about COUNT keys from the cursor on, one page per round, and returns the reply of SCAN: the next cursor and
     the keys that `options` select.
     """
-    cursor, pattern, count = options.cursor, options.pattern, options.count
-    namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
+    pattern, count = options.pattern, options.count
+    namespace, ranges, found = _namespace(client), _remaining_ranges(client, options), _FoundKeys(client)
     try:
         for _ in range(SCAN_PAGES_MAX):
             if not ranges or count <= 0:
@@ -207,8 +237,8 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
     readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that `options` select. The new cursor
     is just behind a readable key or at the start of a slot, so it reveals nothing of other keys.
     """
-    cursor, pattern, count = options.cursor, options.pattern, min(options.count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)
-    namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
+    pattern, count = options.pattern, min(options.count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)
+    namespace, ranges, found = _namespace(client), _remaining_ranges(client, options), _FoundKeys(client)
     if not ranges:
         return [b"0", []]
     readable, (lo, end, shard) = readable_keys(client), ranges.pop()
@@ -234,12 +264,12 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
     return [b"%d" % (hi if hi < end else ranges[-1][0] if ranges else 0), found.keys]
 
 
-def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, ShardId]]:
-    """Returns the cursor ranges that a SCAN from `cursor` has still to read, as `(lo, hi, shard)` with `hi` excluded.
+def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[int, int, ShardId]]:
+    """Returns the cursor ranges that a SCAN has still to read, as `(lo, hi, shard)` with `hi` excluded.
     The next range to read is last.
     """
-    namespace = _namespace(client)
-    shards = set(shards_served(client, namespace))
+    namespace, cursor = _namespace(client), options.cursor
+    shards = set(shards_of_namespace(client.env.gateway, namespace))
     if is_pinned(namespace):
         # A cursor begins with the key's hash slot also here, so the only shard of the database has all cursors.
         return [(max(1, cursor), CURSOR_END, shard) for shard in shards if cursor < CURSOR_END]
@@ -247,14 +277,14 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
         (max(1, cursor, lo << HASH_BITS), hi << HASH_BITS, route.shard)
         for route in client.env.gateway.routes.table().shards
         for lo, hi in route.ranges
-        if route.shard in shards and cursor < hi << HASH_BITS
+        if route.shard in shards and options.slots >> lo & 1 and cursor < hi << HASH_BITS
     ]
     return sorted(ranges, reverse=True)
 
 
 def _keys(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs KEYS. Returns a deferred reply that collects the keys which match the pattern from the shards."""
-    return fan_out(client, partial(_keys_rounds, client, GlobPattern(arguments[1])))
+    return fan_out_whole(client, partial(_keys_rounds, client, GlobPattern(arguments[1])))
 
 
 def _key_prefix(pattern: GlobPattern) -> bytes:

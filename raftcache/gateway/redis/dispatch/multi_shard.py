@@ -19,6 +19,7 @@ from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
+from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
@@ -37,6 +38,37 @@ def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredR
     that runs it. `begin` creates the command's generator, which yields rounds of reads.
     """
     return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
+
+
+def fan_out_whole(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
+    """Does what `fan_out` does, for a command whose replies cluster clients add up over all masters."""
+
+    def checked() -> FanoutRounds:
+        require_known_slots(client)
+        return begin()
+
+    return fan_out(client, checked)
+
+
+def covers_own_slots_only(client: RedisClient) -> bool:
+    """Returns whether KEYS, SCAN and DBSIZE of `client` cover only the slots of which this node is the master."""
+    return client.mode == "cluster" and not is_pinned(client.env.gateway.routes.namespace(client.namespace))
+
+
+def require_known_slots(client: RedisClient) -> None:
+    """Requires that a cluster client which asks all masters for their keys gets each slot once.
+
+    Raises: `Unavailable` while slots are moving; `CommandError`, once, if this node's slots have changed since the client
+    can have read them. That is CLUSTERDOWN, after which clients read the slots again. MOVED would only redirect them.
+    """
+    if not covers_own_slots_only(client):
+        return
+    topology = client.services.topology
+    if not topology.is_settled():
+        raise Unavailable("the nodes do not agree yet on the master of each slot")
+    if client.knows_slots_ns < topology.settled_ns:
+        client.knows_slots_ns = topology.settled_ns
+        raise CommandError("CLUSTERDOWN The slots of this node have changed: read them again, and ask all masters")
 
 
 def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
@@ -133,6 +165,8 @@ class RedisFanout:
                 self._operations = self._rounds.send([])
         except StopIteration as end:
             self._done(end.value)
+        except CommandError as refusal:
+            self._done(refusal)
         except RaftCacheError as error:
             self._rounds = None
             self._on_error(error)

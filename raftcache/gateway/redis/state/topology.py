@@ -8,12 +8,14 @@ Rules of this file:
   cluster port, another node is listed in its place and forwards the commands.
 - A master is never listed as a replica, because clients keep one role for each address.
 - If database 0 is pinned, only its shard is listed, as the owner of all slots.
+- Clients add up what the masters list, so a node lists its slots only while all agree on who has which (`is_settled`).
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
+from zlib import crc32
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
@@ -33,6 +35,50 @@ CUT_OFF_MS: Final = 3 * POLL_INTERVAL_MS
 """How long polls must miss the majority before this node counts as cut off. One failed poll proves nothing, because
 this node may have stalled.
 """
+SETTLE_MS: Final = 2 * POLL_INTERVAL_MS
+"""How long after a change of this node's slots other nodes may still give clients the old ones."""
+SCAN_CURSORS_MAX: Final = 16_384
+"""The most SCAN cursors of cluster clients that a node remembers, at about 300 bytes each. A running scan has two."""
+
+
+@dataclass(slots=True)
+class ScanPosition:
+    """What the SCAN cursor of a cluster client stands for."""
+
+    position: int
+    """The cursor that a standalone client would have."""
+    slots: int
+    """`RedisTopology.own_slots` when the scan began."""
+    previous: int
+    """The cursor before this one. It is kept until this one is used, so that a call can be repeated."""
+
+
+class ScanCursors:
+    """Remembers the slots with which each SCAN of a cluster client began, so that it covers them even if they move.
+
+    A position takes all 53 bits that clients allow a cursor. So the cursor is a number in this table, as in Kvrocks.
+    """
+
+    def __init__(self, now_ms: int) -> None:
+        self._positions: dict[tuple[int, int], ScanPosition] = {}
+        """The positions by user id and cursor, oldest first."""
+        self._last = now_ms * 1000
+        """The newest cursor. It starts from the time, so that no cursor from before a restart is mistaken for a new one."""
+
+    def add(self, user: int, position: ScanPosition) -> int:
+        """Returns a new cursor for `position`, and forgets the oldest beyond `SCAN_CURSORS_MAX`."""
+        if len(self._positions) >= SCAN_CURSORS_MAX:
+            del self._positions[next(iter(self._positions))]
+        self._last += 1
+        self._positions[user, self._last] = position
+        return self._last
+
+    def use(self, user: int, cursor: int) -> ScanPosition | None:
+        """Returns what the user's `cursor` stands for, or None if it is unknown."""
+        found = self._positions.get((user, cursor))
+        if found is not None:
+            self._positions.pop((user, found.previous), None)
+        return found
 
 
 class TopologyNode:
@@ -76,11 +122,20 @@ class RedisTopology:
         """
         self.own_shards: set[ShardId] = set()
         """The shards for which this node is listed as the master."""
+        self.own_slots = 0
+        """The slots of those shards, as a bit mask."""
+        self.settled_ns = 0
+        """The monotonic time from which clients learn the current `own_slots` from any node, or 0 if they never changed."""
+        self.scan_cursors: ScanCursors = ScanCursors(env.gateway.clock.wall_ms())
         self.replica_shards: set[ShardId] = set()
         """The shards of which this node has a replica."""
         self._env = env
         self._databases = databases
         self._address = ""
+        self._checksum = ""
+        """A checksum of which master has which slots, or "" before the first poll."""
+        self._is_agreed = False
+        """Whether all other members had the same checksum in the last poll."""
         self._minority_since_ns: int | None = None
         """The time since which only a minority of the nodes responds and some shard has no leader among them, or
         None.
@@ -114,6 +169,11 @@ class RedisTopology:
         """
         return self._slot_owners is not self._env.gateway.routes.slot_owners()
 
+    def is_settled(self) -> bool:
+        """Returns whether all nodes that a cluster client may ask divide the slots among the masters as this one does."""
+        is_old_enough = self._env.gateway.clock.monotonic_ns() >= self.settled_ns
+        return self._is_agreed and is_old_enough and not (self.is_partial() or self.is_outdated())
+
     def is_partial(self) -> bool:
         """Returns whether the last poll missed the majority of the nodes. Such a topology must not be given to clients,
         because they would forget the missing nodes.
@@ -141,13 +201,13 @@ class RedisTopology:
 
     def _describe_self(self, request: bytes) -> bytes:
         """Returns this node's answer to a node that builds its Redis Cluster topology: the address at which it serves
-        cluster clients (empty if none) and the ids of the shards that it leads, separated by spaces.
+        cluster clients (empty if none), its checksum of the topology and the shards that it leads, separated by spaces.
         """
         routes = self._env.gateway.routes
         led: list[str] = []
         with suppress(Unavailable):
             led = [str(shard) for shard in self._env.relay.led_shards() if routes.owns_slots(shard)]
-        return " ".join([self._address, *led]).encode()
+        return " ".join([self._address, self._checksum, *led]).encode()
 
     def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
         """Ends a poll of all nodes: rebuilds the Redis Cluster topology if anything has changed since the last poll,
@@ -167,8 +227,11 @@ class RedisTopology:
         """
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
+        checksums: set[str] = set()
         for node, response in sorted(responses.items()):
-            address, *led = response.decode().split(" ")
+            address, checksum, *led = response.decode().split(" ")
+            if address and node != table.this_node:
+                checksums.add(checksum)
             if address:
                 self.members[node] = TopologyNode(node, address)
                 leaders.update({ShardId(int(number)): self.members[node] for number in led})
@@ -180,6 +243,12 @@ class RedisTopology:
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
         self.own_shards = {route.shard for route in self.members[table.this_node].shards}
         self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
+        slots = sum([(2 << last) - (1 << first) for first, last in self.members[table.this_node].ranges()])
+        if self._checksum and slots != self.own_slots:
+            self.settled_ns = self._env.gateway.clock.monotonic_ns() + SETTLE_MS * NS_PER_MS
+        masters = [(each.node, each.ranges()) for each in self.members.values() if each.shards]
+        self.own_slots, self._checksum = slots, str(crc32(repr(masters).encode()))
+        self._is_agreed = checksums <= {self._checksum}
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
         """Returns the shards as cluster clients are told of them: all `shards` or, if database 0 is pinned, only its

@@ -3,6 +3,7 @@
 import pytest
 
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.redis_servers import RedisServers, Wire, opened
@@ -91,3 +92,48 @@ def test_each_key_is_counted_by_one_node() -> None:
     servers = RedisServers(kind="sharded")
     servers.connect().call("SET a 1")
     assert [0, 0, 1] == sorted(wire.call("DBSIZE") for wire in opened(servers, *servers.nodes))
+
+
+KEYS = [b"%d" % number for number in range(10)]
+
+
+def with_keys_at_first_node() -> tuple[RedisServers, list[Wire]]:
+    servers = RedisServers(kind="sharded", settings=RedisSettings())
+    servers.nodes.make_leader(servers.nodes[1])
+    servers.connect().pipeline(*[[b"SET", key, b"v"] for key in KEYS])
+    return servers, opened(servers, *servers.nodes)
+
+
+def move_slots_to_second_node(servers: RedisServers) -> None:
+    servers.nodes.make_leader(servers.nodes[2])
+    servers.until(lambda: not servers.by_node[servers.nodes[1]].services.topology.own_shards)
+
+
+def test_a_scan_keeps_the_slots_with_which_it_began() -> None:
+    """The client has finished with their new master. A call may be repeated, but an unknown cursor is an error."""
+    servers, (wire, *_) = with_keys_at_first_node()
+    cursor, keys = wire.call("SCAN 0 COUNT 3")
+    first = cursor
+    move_slots_to_second_node(servers)
+    while cursor != b"0":
+        _, (cursor, more) = wire.pipeline(*[[b"SCAN", cursor, b"COUNT", b"3"]] * 2)
+        keys += more
+    assert KEYS == sorted(keys)
+    assert "invalid cursor" in wire.call([b"SCAN", first])
+
+
+@pytest.mark.parametrize(("command", "nothing"), [("DBSIZE", 0), ("KEYS *", []), ("SCAN 0", [b"0", []])])
+def test_a_client_that_knows_old_slots_is_told_so(command: str, nothing: object) -> None:
+    """It would ask only the former master, and find no key."""
+    servers, (wire, *_) = with_keys_at_first_node()
+    move_slots_to_second_node(servers)
+    assert str(wire.call(command)).startswith("CLUSTERDOWN")
+    assert nothing == wire.call(command)
+
+
+def test_nodes_that_disagree_about_the_masters_count_no_keys() -> None:
+    """A node that cannot reach the leader lists a stand-in, which does not know of that."""
+    servers, (_, stand_in, confused) = with_keys_at_first_node()
+    servers.nodes.cut(servers.nodes[1], servers.nodes[3])
+    assert ports(confused)[0][0] != ports(stand_in)[0][0]
+    assert str(stand_in.call("DBSIZE")).startswith("TRYAGAIN")
