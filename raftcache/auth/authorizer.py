@@ -13,9 +13,11 @@ Rules of this file:
 - Deciding is synchronous. While nothing changes, it costs one comparison and, for a user with prefixes, one search.
 - While access control is off, everybody may do everything. Credentials are kept unchecked until it is switched on.
 - When in doubt, refuse: without a table, or with one that the catalog has not confirmed for too long.
+- After a pause of the process no client is ready, until the node has had a chance to learn what it has missed.
 - A refusal depends only on the request and the user's rights, never on what the cluster holds.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
@@ -118,6 +120,11 @@ class Authorizer:
         self._announced_generation = 0
         self._unannounced: list[Callable[[], None]] = []
         """The subscribers that have yet to hear of `_announced_generation`, the next one last."""
+        self._hold_from_ns = 0
+        """The monotonic time from which requests wait for the next call of `hold_from`, or 0 for never."""
+        self._holding = False
+        self._held: deque[tuple[Login, Callable[[], None]]] = deque()
+        """The arguments of the calls of `when_ready` that wait for it."""
         self._anonymous = _unrestricted("", NO_USER)
         self._node_admin = _unrestricted(NODE_ADMIN_NAME, NODE_ADMIN)
 
@@ -175,6 +182,24 @@ class Authorizer:
             if callback in self._subscribers:
                 callback()
 
+    def hold_from(self, time_ns: int) -> None:
+        """Lets held requests go on, and holds those that arrive after the monotonic time `time_ns`, unless that is 0.
+
+        A running node keeps moving that time ahead. One that was paused holds the requests in its sockets, even if it
+        reads them before any timer runs.
+        """
+        self._hold_from_ns, self._holding = time_ns, False
+        for _ in range(len(self._held)):
+            login, done = self._held.popleft()
+            self.when_ready(login, done)
+
+    def check_hold(self) -> bool:
+        """Returns whether requests are held (see `hold_from`). When that begins, `generation` grows."""
+        if self._hold_from_ns and self._clock.monotonic_ns() > self._hold_from_ns:
+            self._hold_from_ns, self._holding = 0, True
+            self.generation += 1
+        return self._holding
+
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Registers `callback`, which `tick` then calls whenever the rights of any client may have changed."""
         self._subscribers[callback] = None
@@ -198,8 +223,12 @@ class Authorizer:
 
     def is_ready(self, login: Login) -> bool:
         """Returns whether the client's requests can be allowed or refused without waiting. If not, its password must be
-        checked first: see `when_ready`.
+        checked first, or requests are held: see `when_ready`.
         """
+        return not self.check_hold() and self._is_verified(login)
+
+    def _is_verified(self, login: Login) -> bool:
+        """Returns whether the client's credentials need no password check."""
         if login.generation != self.generation:
             self._resolve(login)
         return not login.unverified
@@ -212,6 +241,9 @@ class Authorizer:
         """
         if self.is_ready(login):
             done()
+            return
+        if self._holding:
+            self._held.append((login, done))
             return
         hashes = self._password_hashes(login.user)
         on_verified = partial(self._on_verified, login, hashes, done)
@@ -254,7 +286,7 @@ class Authorizer:
 
     def is_signed_in(self, login: Login) -> bool:
         """Returns whether the client's credentials are known to be valid, or none are needed. It records no refusal."""
-        return self.is_ready(login) and login.permissions is not None
+        return self._is_verified(login) and login.permissions is not None
 
     def needs_table(self, login: Login) -> bool:
         """Returns whether this node cannot tell if the client's credentials are valid until it gets the cluster's users
@@ -494,7 +526,7 @@ class Authorizer:
 
         Raises: `PermissionDenied` if the right is missing; the errors of `permissions`.
         """
-        permissions = login.permissions if privilege is Privilege.MONITOR and self.is_ready(login) else None
+        permissions = login.permissions if privilege is Privilege.MONITOR and self._is_verified(login) else None
         if not (permissions or self.permissions(login, action)).has(privilege):
             raise self.deny(login, action, f"do this without the privilege {privilege.value}")
 
@@ -502,7 +534,7 @@ class Authorizer:
         """Returns whether the client is signed in and has `Privilege.MONITOR`, even if this node's copy of the users
         and roles may be out of date. It records no refusal.
         """
-        permissions = login.permissions if self.is_ready(login) else None
+        permissions = login.permissions if self._is_verified(login) else None
         return permissions is not None and permissions.has(Privilege.MONITOR)
 
     def deny(self, login: Login, action: str, forbidden: str) -> PermissionDenied:

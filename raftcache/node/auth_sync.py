@@ -6,7 +6,8 @@ is cut off hears of no revocation. So while access control is on, every node rea
     a read succeeded within `auth.grace_ms`  ─►  the node decides by its table
     none did, or none since the node started ─►  it refuses everything but a look at the status
 
-A restarted node gets no grace period, because its table may be of any age.
+A restarted node gets no grace period, because its table may be of any age. A node that was paused holds requests back
+until it has read the catalog, because a revocation may have been reported as done meanwhile.
 """
 
 import asyncio
@@ -34,6 +35,10 @@ missing or may be out of date.
 """
 CUT_OFF_AFTER_NS: Final = 5 * NS_PER_SECOND
 """After how long without a successful read of the catalog a node reports that it is cut off. An election takes less."""
+PAUSE_NS: Final = NS_PER_SECOND
+"""The gap between two ticks that counts as a pause. A change of users waits longer than that for a silent node."""
+HOLD_TICKS_MAX: Final = 30
+"""How many ticks (3 s) requests wait for the catalog after a pause. Then the node goes on as one that is cut off."""
 START_WAIT_SECONDS: Final = 5.0
 """How long a starting node with access control keeps its client ports closed while the catalog does not answer. Clients
 then use other nodes, instead of being refused by this one.
@@ -74,6 +79,9 @@ class AuthSync:
         """
         self._started_ns = node.clock.monotonic_ns()
         self._next_read_ns = 0
+        self._read_ns = 0
+        """The monotonic time at which the last successful read of the catalog began."""
+        self._held_ticks = 0
         self._was_member_at_start = node.cluster is not None
         node.env.rpc.serve(AUTH_STATE, lambda _: self._state())
         node.metadata_subscribers.append(self._on_metadata)
@@ -85,11 +93,18 @@ class AuthSync:
         Call it about ten times a second.
         """
         engine, now_ns = self._node.engine, self._node.clock.monotonic_ns()
-        if engine is not None and self._authorizer.enabled and now_ns >= self._next_read_ns:
+        holds = (
+            self._authorizer.check_hold() and now_ns - self._read_ns > PAUSE_NS and self._held_ticks < HOLD_TICKS_MAX
+        )
+        self._held_ticks = self._held_ticks + 1 if holds else 0
+        if engine is not None and (self._authorizer.enabled or holds) and now_ns >= self._next_read_ns:
             is_current = self._authorizer.state is TableState.CURRENT
-            self._next_read_ns = now_ns + (CONFIRM_EVERY_NS if is_current else RETRY_EVERY_NS)
+            self._next_read_ns = now_ns + (CONFIRM_EVERY_NS if is_current and not holds else RETRY_EVERY_NS)
             engine.replicated_metadata.update(lambda metadata: metadata, partial(self._on_read, now_ns))
         self._update()
+        if not holds:
+            # A cluster without users has nothing to revoke, and cannot switch access control on.
+            self._authorizer.hold_from(now_ns + PAUSE_NS if self._authorizer.table.users else 0)
         self._authorizer.tick()
 
     async def catch_up(self) -> None:
@@ -177,6 +192,7 @@ class AuthSync:
         linearizable read of the catalog that began then has succeeded.
         """
         if not isinstance(outcome, RaftCacheError):
+            self._read_ns = max(started_ns, self._read_ns)
             self._confirmed_ns = max(started_ns, self._confirmed_ns or started_ns)
             self._update()
 

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
+import pytest
+
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
@@ -63,6 +65,7 @@ class Cluster:
 def attach(node: InProcessNode) -> tuple[Authorizer, AuthSync]:
     assert node.server is not None
     authorizer = standalone_authorizer()
+    authorizer._clock = node.clock
     return authorizer, AuthSync(node.server, authorizer, grace_ms=GRACE_MS)
 
 
@@ -102,6 +105,23 @@ def test_node_that_is_cut_off_says_so_and_refuses_after_its_grace_period() -> No
     cluster.nodes.heal()
     cluster.wait_ms(1000)
     assert ("ok", {}) == (cluster.outcome(), cluster.sync.problems())
+
+
+@pytest.mark.parametrize("was_on", [True, False], ids=["revoked", "switched on"])
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_paused_node_asks_the_catalog_before_it_decides(was_on: bool, is_cut_off: bool) -> None:
+    """The request is the first thing that it sees. If the catalog does not respond, the request does not wait for ever."""
+    cluster, outcomes = Cluster(), []
+    cluster.change(cluster.table.with_enabled(was_on))
+    cluster.wait_ms(500)
+    cluster.nodes.hold_calls = lambda call: call.kind in (PUSH_METADATA.number, PULL_METADATA.number)
+    cluster.change(cluster.table.without_user("ada"))
+    cluster.outer.clock.advance_ms(1500)
+    if is_cut_off:
+        cluster.nodes.isolate(cluster.outer)
+    cluster.authorizer.when_ready(Login(ADDRESS, secret=cluster.token), lambda: outcomes.append(cluster.outcome()))
+    cluster.wait_ms(3000 if is_cut_off else 200)
+    assert ["ok" if is_cut_off else "UNAUTHENTICATED"] == outcomes
 
 
 def test_grace_period_counts_from_the_start_of_a_read() -> None:

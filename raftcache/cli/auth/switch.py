@@ -7,6 +7,7 @@ import click
 from raftcache.cli.auth.calls import fetch, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, plural, table, write_json
 
@@ -36,14 +37,21 @@ def enable(force: bool, target: Target, output: str) -> None:
     """Make all clients sign in.
 
     Open connections are checked by the credentials that they have given. Run the command as an admin, which proves that
-    you will still get in. It returns when all nodes that respond check credentials.
+    you will still get in. It succeeds only if all nodes confirm that they check credentials.
 
     \b
     raftcache auth enable --user ada
     """
     from raftcache.admin.v1 import auth_pb2
 
-    print_change(send_change(target, auth_pb2.EnableAuthRequest(force=force)).change, output)
+    change = send_change(target, auth_pb2.EnableAuthRequest(force=force)).change
+    print_change(change, output)
+    if change.lagging_nodes:
+        raise CliError(
+            f"these nodes may still let everybody in: {', '.join(change.lagging_nodes)}",
+            code=ExitCode.UNHEALTHY,
+            hint="Reconnect them, or stop and remove them. Then run this command again.",
+        )
 
 
 @auth.command()

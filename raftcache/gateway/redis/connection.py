@@ -465,6 +465,7 @@ class ConnectionScheduler:
 
     def _serve(self, connection: RedisConnection, now_ns: int) -> None:
         """Gives `connection` its turn, and aborts it if that raises."""
+        self.env.gateway.authorizer.check_hold()
         try:
             connection.turn(now_ns)
         except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own

@@ -213,3 +213,4 @@ def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytes
         node["enabled"] for node in json.loads(command("auth status -o json").stdout)["nodes"]
     ]
     assert "auth enable" in command(line, ExitCode.PRECONDITION, input="ada's password").stderr
+    assert "let everybody in: n3" in command("auth enable", ExitCode.UNHEALTHY, env=ada).stderr

@@ -64,3 +64,15 @@ def test_commands_that_have_waited_for_other_slots_are_checked_again(prefix: byt
     later_ns = clock.monotonic_ns() + NS_PER_SECOND
     servers.until(lambda: clock.monotonic_ns() > later_ns)
     assert written == len(finish(servers, wire))
+
+
+def test_a_command_that_has_arrived_during_a_pause_waits_for_the_missed_revocation() -> None:
+    """The connection has cached its rights."""
+    servers = SecuredServers()
+    wire = servers.signed_in("ada", prefix_role(b"m:"))
+    servers.authorizer.hold_from(1)
+    wire.send("SET m:a 1")
+    servers.nodes.run()
+    servers.auth.set_roles("ada", prefix_role(b"other:"))
+    servers.authorizer.hold_from(0)
+    assert str(wire.replies(1)[0]).startswith("NOPERM")
