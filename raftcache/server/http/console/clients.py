@@ -108,11 +108,13 @@ async def fetch_clients(node: Node) -> Document:
 
     Raises: `Unavailable` if the node belongs to no cluster.
     """
-    reports = await PeerClient(node).call_all(node.require_engine().metadata.nodes, CONSOLE_CLIENTS, None)
+    metadata = node.require_engine().metadata
+    reports = await PeerClient(node).call_all(metadata.nodes, CONSOLE_CLIENTS, None)
     groups = sum((Counter(dict(report.groups)) for report in reports.values()), Counter[ClientGroup]())
     users = {user_id: name for report in reports.values() for user_id, name in report.users.items()}
     slow = [(node_id, request) for node_id, report in reports.items() for request in report.slow]
     return {
+        "silent_nodes": sorted(metadata.display_name(each) for each in metadata.nodes.keys() - reports.keys()),
         "clients": [
             structs.asdict(group) | {"user": users.get(group.user_id), "connections": count}
             for group, count in groups.most_common(ROWS_MAX)
@@ -133,7 +135,7 @@ def without_private(document: Document, may_see: Callable[[int], bool]) -> Docum
         public = {name: value for name, value in row.items() if name != "user_id"}
         return public | {private: printable(row[private]) if not row[private] or may_see(row["user_id"]) else None}
 
-    return {
+    return document | {
         "clients": [shown(each, "name") for each in document["clients"]],
         "slow_requests": [shown(each, "key") for each in document["slow_requests"]],
     }

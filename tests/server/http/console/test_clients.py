@@ -30,6 +30,7 @@ def test_only_its_user_and_administrators_see_the_key_of_a_slow_request(monkeypa
     put = kv_pb2.PutRequest(key=b"b:key", value=b"secret").SerializeToString()
     for method, took_ns in (("Put", 10**9), ("Put", 1), ("Lock", 10**9), ("Batch", 10**9)):
         redis.env.limiter.slow_calls.maybe_add(method, took_ns, bob, put)
+    assert 1 == len(administer(servers.nodes, clients.fetch_clients(node.server))["silent_nodes"])
     node.server.env.rpc.serve(clients.CONSOLE_CLIENTS, lambda _: clients.report_clients(redis))
     document = administer(servers.nodes, clients.fetch_clients(node.server))
     assert ["Batch", "Put"] == [each["method"] for each in document["slow_requests"] if each["user"] == "bob"]

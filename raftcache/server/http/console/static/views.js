@@ -79,10 +79,11 @@ function namespaces({ namespaces: all }, load) {
   }));
 }
 
-function clients({ clients: all }) {
-  if (!all.length) return empty("No client is connected.");
-  return table(["Host", "Protocol", "User", "Name", "Connections"],
-    all.map((each) => [each.host, each.protocol === "grpc" ? "gRPC" : "Redis", each.user ?? "–", secret(each.name), each.connections]));
+function clients({ clients: all, silent_nodes: silent }) {
+  const gap = silent.length > 0 && empty(`These nodes do not respond, so their clients are missing: ${silent.join(", ")}`);
+  if (!all.length) return gap || empty("No client is connected.");
+  return [gap, table(["Host", "Protocol", "User", "Name", "Connections"],
+    all.map((each) => [each.host, each.protocol === "grpc" ? "gRPC" : "Redis", each.user ?? "–", secret(each.name), each.connections]))];
 }
 
 function failures({ errors }) {
