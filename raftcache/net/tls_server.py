@@ -172,6 +172,8 @@ class TlsServer:
         self._ready: FairQueue[_PendingConnection] = FairQueue()
         """Those of them whose first record has arrived."""
         self._handshakes: dict[asyncio.Task[None], _PendingConnection] = {}
+        self._last_ended = 0.0
+        """The event loop's time at which a handshake last ended."""
         self._begin_scheduled = self._check_scheduled = self._listening = self._closed = False
         for listening in sockets:
             listening.setblocking(False)
@@ -274,7 +276,7 @@ class TlsServer:
             # The last quarter is kept for hosts with few handshakes, so that they need not wait for a cancellation.
             reserved = self._handshakes_max // 4
             if len(self._handshakes) >= self._handshakes_max - (0 if counts[host] < reserved else reserved):
-                self._cancel_slow({each for each, count in counts.items() if count >= counts[host]})
+                self._make_room(host, counts)
                 return
             pending = next(reversed(self._ready.groups[host]))
             if _has_hung_up(pending.connection):
@@ -291,12 +293,19 @@ class TlsServer:
         if self._ready:
             self._schedule_handshakes()
 
-    def _cancel_slow(self, hosts: set[str]) -> None:
-        """Cancels the slow handshakes of `hosts`, and all that have failed."""
+    def _make_room(self, host: str, counts: Counter[str]) -> None:
+        """Cancels, for a connection of `host`, the failed handshakes and the slow ones of hosts with higher `counts`.
+
+        Among equals it cancels only one, and only if none has ended for a while. A busy client that opens many connections
+        would otherwise lose each handshake to its next.
+        """
+        now = self._loop.time()
         for task, pending in self._handshakes.items():
-            is_slow = self._loop.time() - pending.since >= CONTENDED_HANDSHAKE_SECONDS
-            if pending.refused or (is_slow and pending.host in hosts):
+            lead = counts[pending.host] - counts[host]
+            since = pending.since if lead else max(pending.since, self._last_ended)
+            if pending.refused or (lead >= 0 and now - since >= CONTENDED_HANDSHAKE_SECONDS):
                 task.cancel()
+                self._last_ended = now
 
     def _check_timeouts(self) -> None:
         """Drops the waiting connections that have not sent their first TLS record in time, and starts or cancels
@@ -313,6 +322,7 @@ class TlsServer:
         place.
         """
         del self._handshakes[task]
+        self._last_ended = self._loop.time()
         self._schedule_handshakes()
 
     async def _handshake(self, pending: _PendingConnection) -> None:

@@ -196,6 +196,25 @@ async def test_a_client_does_not_wait_behind_stalled_handshakes(source: str, mon
         await bench.stop(0)
 
 
+async def test_a_busy_client_does_not_lose_all_its_handshakes_to_its_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would work on cancelled ones, and so be late for those that follow."""
+    monkeypatch.setattr(tls_server, "CONTENDED_HANDSHAKE_SECONDS", 600)
+    issued = Authority().issue("node.test")
+    bench = await serving(tls=ClientPortTls(issued.chain, issued.key))
+    server = bench.server._server
+    server._handshakes_max, server._handshake_seconds = 3, 600
+    with contextlib.ExitStack() as stack:
+        for _ in range(6):
+            stack.enter_context(socket.create_connection(("127.0.0.1", bench.port))).send(STALLED_HANDSHAKE)
+        await until(lambda: len(server._waiting) == len(server._handshakes) == 3)
+        await asyncio.sleep(0)
+        for pending in server._handshakes.values():
+            pending.since = server._last_ended = -600
+        server._begin_handshakes()
+        assert 1 == sum(task.cancelling() for task in server._handshakes)
+        await bench.stop(0)
+
+
 async def test_port_that_could_not_accept_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The listener accepts connections again after the process has briefly run out of file descriptors."""
     accept, refusals = socket.socket.accept, [OSError(errno.EMFILE, "too many open files")]
