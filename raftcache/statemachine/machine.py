@@ -44,6 +44,7 @@ from raftcache.errors import (
 )
 from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
 from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
+from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, wrong_type_error
@@ -169,7 +170,6 @@ class StateMachine:
         Raises: `Corruption` if a record is damaged, missing or inconsistent; `UnsupportedVersion` if a newer release
         wrote it.
         """
-        self._records = Memtable(records)
         self._limits = limits
         state = AppliedState.load(records)
         if not state.complete:
@@ -177,6 +177,8 @@ class StateMachine:
                 f"the state at index {state.applied_index} was flushed without its hashes and sessions: it served a "
                 f"running process only; discard it, and rebuild from checkpoint and log"
             )
+        checksums = RecordChecksums(count=state.record_count, state_hash=state.state_hash, revision=state.revision)
+        self._records = Memtable(records, checksums)
         self.applied_index = state.applied_index
         self.applied_term = state.applied_term
         inventory = ShardUsage.load(records)
@@ -832,7 +834,7 @@ class StateMachine:
         """
         return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
 
-    # --- Fingerprints -------------------------------------------------------------------------------------------------
+    # --- Detection of damage ------------------------------------------------------------------------------------------
 
     @property
     def checks_all_misses(self) -> bool:
@@ -858,6 +860,16 @@ class StateMachine:
                 f"the live state holds {len(self._keys.fingerprints)} keys, and {self.record_count} were written; this replica "
                 "rebuilds from checkpoint and log, or from its peers"
             )
+
+    @property
+    def checks_all_versions(self) -> bool:
+        """Whether every outdated record is detected. It is false after a load, until `extend_checksums` has caught up."""
+        return self._records.checksums.complete
+
+    def extend_checksums(self) -> None:
+        """Notes the checksums of the next few loaded records in memory. Raises: `Corruption`, `UnsupportedVersion`."""
+        records = self._records
+        records.checksums.extend(records.stored, records.is_buffered)
 
     # --- Read ---
 

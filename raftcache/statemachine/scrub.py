@@ -1,13 +1,9 @@
 """The scrub of a running replica's records: one pass, a few records at a time, while entries are applied in between.
 
-    each record     has a valid checksum, is found by a lookup, and is in the expiry index if it has a TTL
+    each record     is intact and current, is found by a lookup, and is in the expiry index if it has a TTL
     each range      has all the keys that the fingerprints know
-    all records     add up to the state hash. Only this finds an old version of a record, which a lost write leaves behind
 
-The sum needs no snapshot, which would pin LMDB's pages for a long time: `KeyTable` corrects it for each write behind
-the cursor.
-
-Caveat: ascending keys may arrive faster than the pass reads. The pass then ends without checking the sum, and says so
+Caveat: ascending keys may arrive faster than the pass reads. The pass then ends before the last record, and says so
 (`is_complete`). Its caller must then verify a pinned commit instead.
 """
 
@@ -22,13 +18,11 @@ from raftcache.statemachine.model.layout import (
     TABLE_DATA,
     damaged_record_error,
     expiry_of,
-    hash_of,
     lease_of,
     namespace_of,
     unseal,
 )
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 STEP_RECORDS: Final = 200
 STEP_BYTES: Final = 512 << 10
@@ -38,18 +32,18 @@ STEP_BYTES: Final = 512 << 10
 class LiveStateCheck:
     """One incremental pass that checks every record of a running replica for corruption.
 
-    Call `step` until `done` is true. A `KeyTable` supports one pass at a time.
+    Call `step` until `done` is true.
     """
 
     def __init__(self, table: KeyTable) -> None:
         self.done = False
         self.is_complete = False
-        """Whether the pass has reached the last record and checked the sum. If it is `done` without that, it
+        """Whether the pass has reached the last record and checked the counts. If it is `done` without that, it
         gave up.
         """
         self._table = table
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
-        table.scrub_cursor, table.scrub_sum = TABLE_DATA, 0
+        self._cursor = TABLE_DATA
 
     def step(self, late: Callable[[], bool] = lambda: False) -> tuple[int, int]:
         """Checks the next records, and returns how many it checked and their size in bytes.
@@ -59,7 +53,7 @@ class LiveStateCheck:
         Raises: `Corruption` if a record is damaged, and any error of the storage engine.
         """
         table = self._table
-        begin, end = table.scrub_cursor, b""
+        begin, end = self._cursor, b""
         keys: list[bytes] = []
         count = size = 0
         for key, record in table.records.scan(begin, None):
@@ -76,7 +70,6 @@ class LiveStateCheck:
             size += len(record)
             if key < KEYS_END:
                 keys.append(key)
-                table.scrub_sum += hash_of(record)
                 if record[1] & HAS_LIFETIME:
                     self._check_indexed(key, record)
         if end == begin:
@@ -87,7 +80,7 @@ class LiveStateCheck:
             self.is_complete = True
         self._keys_left -= len(keys)
         self.done = not end or self._keys_left < 0
-        table.scrub_cursor = b"" if self.done else end
+        self._cursor = end
         return count, size
 
     def _check_indexed(self, record_key: bytes, record: bytes) -> None:
@@ -104,14 +97,11 @@ class LiveStateCheck:
                 raise damaged_record_error(record_key, record, "disagrees with the expiry index")
 
     def _check_totals(self) -> None:
-        """Raises `Corruption` if the checksums of all scanned records do not add up to the state hash, or if the key
-        counts of the namespaces disagree with the shard's or with the expiry index.
+        """Raises `Corruption` if the key counts of the namespaces disagree with the shard's or with the expiry index.
 
         It runs at the end of a pass.
         """
         table = self._table
-        if table.scrub_sum & HASH_MASK != table.hashes.total():
-            raise Corruption("the records of the live state have valid checksums, but some are outdated versions")
         if sum([used.keys for used in table.usage.values()]) != table.hashes.record_count():
             raise Corruption("the key counts of the namespaces differ from the live state's")
         if table.expiries.complete:

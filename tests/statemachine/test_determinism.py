@@ -37,11 +37,12 @@ PURE_MODULES = {
 }
 """What the state machine may import: pure modules of the standard library, and one hash function."""
 ADVISORY = {
+    "checksums.py": {"call of hash()"},
     "key_queues.py": {"call of hash()"},
     "eviction_policy.py": {"import of math.log2"},
     "nodes.py": {"import of msgspec.msgpack"},
 }
-"""Allowed because these modules decide no state: they tell a leader which victims or which pages to propose."""
+"""Allowed because these modules decide no state: they detect damage, or tell a leader what to propose."""
 PROJECT = ("raftcache.statemachine", "raftcache.ids", "raftcache.errors", "raftcache.feature_level")
 
 

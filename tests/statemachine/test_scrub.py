@@ -74,7 +74,7 @@ def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
         ("value", "checksum"),
         ("session", "checksum"),
         ("vanished", "hides keys"),
-        ("older version", "outdated versions"),
+        ("older version", "outdated version"),
         ("not indexed", "disagrees with the expiry index"),
         ("indexed twice", "the expiry index has"),
         ("leased", "disagrees with the expiry index"),

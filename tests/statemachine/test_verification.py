@@ -91,6 +91,7 @@ def test_damage_that_a_write_meets_is_no_bug() -> None:
     ((record_key, old),) = shard.records.scan(TABLE_DATA, table_end(TABLE_DATA))
     shard.one(Put(b"k", b"new"))
     shard.records.put(record_key, old)
+    shard.reload()  # Only a state that was just loaded can take the record for current.
     shard.one(Delete(b"k"))
     with pytest.raises(Corruption, match="not what had been written"):
         shard.machine.flush()

@@ -268,7 +268,7 @@ class Scrubber:
                 self._lifecycle.on_error(replica, error)
             yield self._scheduler.call_soon
         if not audit.is_complete and self._still_uses(replica, machine):
-            # New keys arrived faster than they were read, so only a pinned commit can be added up.
+            # New keys arrived faster than they were read, so only a pinned commit can be checked to its end.
             path = replica.state.data_path
             self._charge(_verification_bytes(replica))
             yield from self._wait_for(partial(self._state_repair.verify, replica))

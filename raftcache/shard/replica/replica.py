@@ -260,7 +260,8 @@ class Replica:
             or self.unapplied
         ):
             return False
-        loaded = self.space.free_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
+        indexed = machine.checks_all_misses and machine.checks_all_versions and machine.expiries.complete
+        loaded = self.space.free_bytes > 0 and indexed
         return loaded and not machine.table.slot_indexes and not machine.namespaces.dropped_with_keys()
 
     # --- Requests -----------------------------------------------------------------------------------------------------

@@ -39,6 +39,10 @@ EXPIRIES_PER_TICK = 4
 """The steps per tick that build the expiry index after a state is loaded. Each takes about a millisecond, and a million
 keys take 50 s.
 """
+CHECKSUMS_NS_PER_TICK = 5_000_000
+"""The time per tick for noting the checksums of records after a state is loaded. It is a time and not a number of steps,
+because the records may have to come from the disk.
+"""
 STATE_FULL_PERCENT = 90
 """Writes stop when a state takes this percentage of `storage.shard_bytes_max`. The rest is for accepted writes
 (`config.rules` checks that it suffices), for deletes, which also write pages, and for pages that a checkpoint pins.
@@ -100,6 +104,7 @@ class Flusher:
         however many shards there are.
         """
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
+        checksums_left_ns, now_ns = CHECKSUMS_NS_PER_TICK, self._env.clock.monotonic_ns
         unstored_bytes = 0
         replicas = self._replicas if self._timers.is_due(RECOUNT_EVERY_TICKS) else self._active
         whole = len(replicas) == len(self._replicas)
@@ -117,6 +122,10 @@ class Flusher:
                 while expiries_left and not machine.expiries.complete:
                     expiries_left -= 1
                     machine.expiries.extend()
+                while checksums_left_ns > 0 and not machine.checks_all_versions:
+                    began_ns = now_ns()
+                    machine.extend_checksums()
+                    checksums_left_ns -= now_ns() - began_ns
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
         if whole:

@@ -11,6 +11,8 @@ Rules of this file:
   only this process may use it.
 - There are at most two tables, and only the frozen one is written back. So the caller of `freeze` bounds the memory.
 - A removed key stays in its table as a tombstone (None) until it is removed from the store as well.
+- Every record that a reader gets from the store is confirmed to be current (`checksums.py`), or the read raises
+  `Corruption`.
 """
 
 from bisect import bisect_left, bisect_right
@@ -18,6 +20,7 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heapreplace
 from typing import Final
 
+from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.model.footprint import records_per_leaf
 from raftcache.statemachine.model.records import Records
 
@@ -101,8 +104,10 @@ class Memtable:
     the store in key order.
     """
 
-    def __init__(self, stored: Records) -> None:
+    def __init__(self, stored: Records, checksums: RecordChecksums | None = None) -> None:
+        """`checksums` may be left out if `stored` has no records of keys yet."""
         self.stored = stored
+        self.checksums = checksums or RecordChecksums()
         self.active: dict[bytes, bytes | None] = {}
         """The records written since the last `freeze`, by key. None is the tombstone of a removed key."""
         self.active_bytes = 0
@@ -133,7 +138,14 @@ class Memtable:
             return None
         if key in self.frozen:
             return self.frozen[key]
-        return self.stored.get(key)
+        record = self.stored.get(key)
+        if record is not None:
+            self.checksums.check(key, record)
+        return record
+
+    def is_buffered(self, key: bytes) -> bool:
+        """Returns whether a write or a tombstone of `key` is in memory, and hides what the store has."""
+        return key in self.active or key in self.frozen
 
     def prefetch(self, keys: list[bytes]) -> None:
         """Loads the recently buffered records of `keys` into the CPU cache. It changes nothing.
@@ -158,10 +170,11 @@ class Memtable:
             self.set(key, None)
         return found
 
-    def set(self, key: bytes, record: bytes | None) -> None:
+    def set(self, key: bytes, record: bytes | None, replaced: bytes | None = None) -> None:
         """Buffers a write of `record` under `key` in memory.
 
-        None writes a tombstone, which hides the stored record and later deletes it.
+        None writes a tombstone, which hides the stored record and later deletes it. In the data table, `replaced` must
+        be the record that a read returns until now.
         """
         old = self.active.get(key)
         if old is not None:
@@ -171,6 +184,8 @@ class Memtable:
         else:
             self._active_order.add(key)
             self.active_bytes += ENTRY_OVERHEAD_BYTES + len(key)
+            if replaced is not None and key not in self.frozen:
+                self.checksums.remove(replaced)
         if record is None:
             self.removed += 1
         else:
@@ -186,6 +201,7 @@ class Memtable:
         following = next(stored, None)
         for key in self._recent_keys(lo, hi):
             while following is not None and following[0] < key:
+                self.checksums.check(following[0], following[1])
                 yield following
                 following = next(stored, None)
             if following is not None and following[0] == key:
@@ -193,9 +209,10 @@ class Memtable:
             record = self._recent(key)
             if record is not None:
                 yield key, record
-        if following is not None:
+        while following is not None:
+            self.checksums.check(following[0], following[1])
             yield following
-            yield from stored
+            following = next(stored, None)
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, ascending, merged from memory and the store."""
@@ -283,6 +300,8 @@ class Memtable:
             if record is None:
                 stored.delete(key)
             else:
+                if key not in self.active:
+                    self.checksums.add(key, record)
                 written += len(record)
                 position += 1
                 fit = records_per_leaf(len(key), len(record))

@@ -56,7 +56,6 @@ from raftcache.statemachine.model.layout import (
     encode_lifetime,
     encode_long_key,
     expiry_of,
-    hash_of,
     is_sealed,
     lease_of,
     long_key_of,
@@ -195,13 +194,6 @@ class KeyTable:
         """The ids of the collections that the current command writes. Such a collection keeps its pages when its old
         key is removed, as in a RENAME.
         """
-        self.scrub_cursor = b""
-        """The record key below which the running `LiveStateCheck` has read everything.
-
-        It is empty if no check is running.
-        """
-        self.scrub_sum = 0
-        """The sum of the hashes of the records below `scrub_cursor`. Writes behind the cursor keep it current."""
         self.copy_tracker: CopyTracker | None = None
         """What notes the changes of records while this node copies them for a split, or None."""
 
@@ -683,11 +675,9 @@ class KeyTable:
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
-        if self.scrub_cursor and record_key < self.scrub_cursor:
-            self.scrub_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
         if self.copy_tracker is not None:
             self.copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
-        self.records.set(record_key, new)
+        self.records.set(record_key, new, old)
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:
             used.keys += added

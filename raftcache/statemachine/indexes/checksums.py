@@ -1,0 +1,149 @@
+"""The checksums of the current records, kept in memory to detect the outdated ones that a lost disk write brings back.
+
+A disk that loses a write later returns what the block held before. That may be an earlier version of the same page,
+whose records all have valid checksums. So a key's record is accepted from the store only if its checksum is listed
+here. A damaged replica thus stops before it serves such a record, applies an entry to it, or computes a proposal from
+it. A condition in the log could not do that: a leader responds before it could hear that its followers disagree.
+
+Invariant: a record is listed while it is in the store, and the memtable has no newer write of its key. So a key that is
+written again and again costs nothing here.
+
+Caveat: after a load, the records of the loaded state are listed in steps. They have just been verified, and are trusted
+until their turn. At the end they must add up to the loaded state hash.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.errors import Corruption
+from raftcache.statemachine.model.layout import TABLE_DATA, damaged_record_error, hash_of, table_end, verify_record
+from raftcache.statemachine.model.records import Records
+
+KEPT_BYTES: Final = 6
+"""The bytes that are kept of each checksum. Among 100 million records, one outdated record in 3 million passes."""
+BUCKET_CHECKSUMS: Final = 24
+"""The mean number of checksums in a bucket. A bucket has 50 bytes of overhead, and each lookup searches one."""
+EXTEND_RECORDS: Final = 256
+EXTEND_BYTES: Final = 256 << 10
+"""The bytes of records at which one `extend` stops. This limit, like `EXTEND_RECORDS`, takes under 1 ms."""
+
+_DATA_END: Final = table_end(TABLE_DATA)
+_DATA: Final[int] = TABLE_DATA[0]
+
+
+class RecordChecksums:
+    """The checksums of the current stored records of a shard's keys. It ignores the records of other tables.
+
+    It is a multiset in a linear hash table, which grows by one bucket at a time. Python's salted `hash` chooses the
+    bucket, so that no client can fill a single one. No result depends on that choice.
+    """
+
+    def __init__(self, *, count: int = 0, state_hash: int = 0, revision: int = 0) -> None:
+        """Starts with nothing listed, for a loaded state that has `count` records, `state_hash` and `revision`."""
+        self._cursor = TABLE_DATA if count else _DATA_END
+        """The record key below which all records of the loaded state are listed."""
+        self._unlisted_count = count
+        self._unlisted_hash = state_hash
+        """The sum of the checksums of the loaded records that are neither listed nor replaced yet."""
+        self._loaded_revision = revision
+        self._buckets = [b""] * (count // BUCKET_CHECKSUMS + 1)
+        self._mask: int = (1 << len(self._buckets).bit_length()) - 1
+        """The bits of a hash that choose its bucket. The highest is dropped if that bucket does not exist yet."""
+        self._count = 0
+
+    @property
+    def complete(self) -> bool:
+        """Whether all records of the loaded state are listed, so that every outdated record is detected."""
+        return self._cursor == _DATA_END
+
+    def check(self, key: bytes, record: bytes) -> None:
+        """Confirms that `record`, which the store has returned for `key`, is current.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        if key and key[0] == _DATA and not self._is_listed(record):
+            self._check_loaded(key, record)
+
+    def add(self, key: bytes, record: bytes) -> None:
+        """Lists a record that is being stored."""
+        if key[0] == _DATA:
+            checksum = record[-KEPT_BYTES:]
+            self._buckets[self._bucket_of(checksum)] += checksum
+            self._count += 1
+            if self._count > BUCKET_CHECKSUMS * len(self._buckets):
+                self._add_bucket()
+
+    def remove(self, record: bytes) -> None:
+        """Notes that a key's stored record, which has passed `check`, is being replaced or deleted."""
+        checksum = record[-KEPT_BYTES:]
+        number = self._bucket_of(checksum)
+        bucket = self._buckets[number]
+        at = _find(bucket, checksum)
+        if at < 0:
+            self._account_for(record)
+        else:
+            self._buckets[number] = bucket[:at] + bucket[at + KEPT_BYTES :]
+            self._count -= 1
+
+    def extend(self, stored: Records, is_replaced: Callable[[bytes], bool]) -> None:
+        """Lists the next few records of the loaded state. `is_replaced` says whether the memtable has a key.
+
+        Raises: `Corruption` if they turn out not to be the records that were loaded.
+        """
+        size = 0
+        for count, (key, record) in enumerate(stored.scan(self._cursor, _DATA_END)):
+            if not self._unlisted_count:
+                break
+            if count == EXTEND_RECORDS or size >= EXTEND_BYTES:
+                if key <= self._cursor:
+                    raise damaged_record_error(key, record, "is out of order")
+                self._cursor = key
+                return
+            size += len(record)
+            if not is_replaced(key) and not self._is_listed(record):
+                self._check_loaded(key, record)
+                self._account_for(record)
+                self.add(key, record)
+        if self._unlisted_count or self._unlisted_hash:
+            raise Corruption("the live state lacks records, or has outdated versions, since it was loaded")
+        self._cursor = _DATA_END
+
+    def _check_loaded(self, key: bytes, record: bytes) -> None:
+        """Raises `Corruption` unless an unlisted record may be one of the loaded state that still awaits its turn."""
+        if verify_record(key, record) > self._loaded_revision or key < self._cursor:
+            raise damaged_record_error(key, record, "is an outdated version: the disk has lost a write")
+
+    def _account_for(self, record: bytes) -> None:
+        """Takes a record of the loaded state out of those that are still to be listed."""
+        self._unlisted_count -= 1
+        self._unlisted_hash -= hash_of(record)
+
+    def _is_listed(self, record: bytes) -> bool:
+        """Returns whether the checksum of `record` is in the table."""
+        checksum = record[-KEPT_BYTES:]
+        return _find(self._buckets[self._bucket_of(checksum)], checksum) >= 0
+
+    def _bucket_of(self, checksum: bytes) -> int:
+        """Returns the number of the bucket in which `checksum` belongs."""
+        number = hash(checksum) & self._mask
+        return number if number < len(self._buckets) else number & (self._mask >> 1)
+
+    def _add_bucket(self) -> None:
+        """Appends a bucket, and moves its checksums out of the bucket that has held them so far."""
+        buckets = self._buckets
+        if len(buckets) > self._mask:
+            self._mask = 2 * self._mask + 1
+        number = len(buckets) & (self._mask >> 1)
+        shared, buckets[number] = buckets[number], b""
+        buckets.append(b"")
+        for at in range(0, len(shared), KEPT_BYTES):
+            checksum = shared[at : at + KEPT_BYTES]
+            buckets[self._bucket_of(checksum)] += checksum
+
+
+def _find(bucket: bytes, checksum: bytes) -> int:
+    """Returns the offset of `checksum` in `bucket`, or -1. A match across two checksums does not count."""
+    at = bucket.find(checksum)
+    while at > 0 and at % KEPT_BYTES:
+        at = bucket.find(checksum, at + 1)
+    return at

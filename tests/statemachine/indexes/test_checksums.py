@@ -1,0 +1,101 @@
+"""A state machine uses no record that a lost disk write has brought back, and raises no false alarm."""
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.errors import Corruption
+from raftcache.ids import Slot
+from raftcache.statemachine.indexes.checksums import EXTEND_RECORDS
+from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
+from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan
+from raftcache.statemachine.split import CopyBatch
+from tests.framework.statemachine.shard import TERM, Shard
+
+KEYS = [b"k%04d" % number for number in range(2 * EXTEND_RECORDS + 10)]
+KEY = KEYS[-1]
+STORED = DEFAULT_PREFIX + KEY
+
+USES: dict[str, Callable[[Shard], object]] = {
+    "get": lambda shard: shard.get(KEY),
+    "scan": lambda shard: shard.scan(Scan(b"", None)),
+    "scan up to a buffered key": lambda shard: (shard.one(Put(b"z", b"")), shard.scan(Scan(b"", None))),
+    "put": lambda shard: shard.one(Put(KEY, b"3")),
+    "increment": lambda shard: shard.one(Increment(KEY, 1)),
+    "delete": lambda shard: shard.one(Delete(KEY)),
+    "expiry": lambda shard: shard.run(Expire(TERM, [KEY]), at_ms=10),
+    "split": lambda shard: CopyBatch(shard.machine.table, CopyTracker(), Slot(1)).add_next(1 << 20),
+}
+
+
+def replace_key(shard: Shard, write: Put | Delete) -> bytes:
+    """Stores a version of `KEY`, replaces it by `write`, and returns the replaced record."""
+    shard.one(Put(KEY, b"1", ttl_ms=5))
+    older = shard.records.get(STORED)
+    shard.one(write)
+    assert older is not None
+    return older
+
+
+def list_all(shard: Shard) -> None:
+    while not shard.machine.checks_all_versions:
+        shard.machine.extend_checksums()
+
+
+@pytest.mark.parametrize("lost", [Put(KEY, b"2"), Delete(KEY)], ids=["put", "delete"])
+@pytest.mark.parametrize("use", USES)
+def test_outdated_record_is_never_used(use: str, lost: Put | Delete) -> None:
+    """Whatever meets the earlier record of an overwritten or deleted key raises `Corruption`."""
+    shard = Shard()
+    older = replace_key(shard, lost)
+    shard.records.put(STORED, older)
+    with pytest.raises(Corruption, match="outdated version"):
+        USES[use](shard)
+
+
+def test_record_from_before_the_load_is_refused() -> None:
+    """It is found by a read once the loaded records are listed, and by the listing itself if it came back earlier."""
+    shard = Shard()
+    older = replace_key(shard, Put(KEY, b"2"))
+    shard.reload()
+    list_all(shard)
+    shard.records.put(STORED, older)
+    with pytest.raises(Corruption, match="outdated version"):
+        shard.get(KEY)
+    shard.reload()
+    with pytest.raises(Corruption, match="since it was loaded"):
+        list_all(shard)
+
+
+def test_record_from_after_the_load_is_refused_at_once() -> None:
+    """Only the records of the loaded state are trusted until they are listed."""
+    shard = Shard()
+    shard.one(Put(b"loaded", b""))
+    shard.reload()
+    older = replace_key(shard, Put(KEY, b"2"))
+    shard.records.put(STORED, older)
+    assert not shard.machine.checks_all_versions
+    with pytest.raises(Corruption, match="outdated version"):
+        shard.get(KEY)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_writes_beside_the_listing_are_no_damage(seed: int) -> None:
+    """Whether writes are buffered, half stored or stored meanwhile, exactly the current records end up listed."""
+    shard, draw = Shard(), random.Random(seed)
+    shard.run(*[Put(key, b"v") for key in KEYS])
+    shard.reload()
+    machine = shard.machine
+    while not machine.checks_all_versions:
+        for _ in range(3):
+            keys = draw.sample(KEYS, 60)
+            shard.run(*[draw.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w")]) for key in keys])
+            if not machine.storing:
+                machine.begin_storing()
+            machine.store_some(50)
+        machine.extend_checksums()
+    machine.flush()
+    records = machine.table.records
+    assert machine.record_count == len(list(records.scan(DEFAULT_PREFIX, b"E"))) == records.checksums._count
