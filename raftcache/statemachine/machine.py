@@ -936,7 +936,7 @@ class StateMachine:
 
     def first_keys(self, namespace: int, most: int) -> list[bytes]:
         """Returns the first `most` stored keys of `namespace`, including expired ones. Raises: `Corruption`."""
-        found = self._records.keys(data_prefix(namespace), data_prefix(namespace + 1), most)
+        found = self._keys.fingerprints.checked_keys(data_prefix(namespace), data_prefix(namespace + 1), most)
         return [record_key[DATA_PREFIX_BYTES:] for record_key in found]
 
     # --- Entries ---

@@ -45,7 +45,10 @@ class CopyBatch:
         """
         before = self._tracker.changed_bytes
         for record_key in self._tracker.take_changed(min(bytes_max, self._bytes_max)):
-            self._add(record_key, self._table.records.get(record_key) or b"")
+            record = self._table.records.get(record_key)
+            if record is None:
+                self._table.fingerprints.check_absent(record_key)
+            self._add(record_key, record or b"")
         return before - self._tracker.changed_bytes
 
     def add_next(self, bytes_max: int) -> tuple[int, int]:
@@ -55,16 +58,18 @@ class CopyBatch:
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         end, bytes_max = table_end(TABLE_DATA), min(bytes_max, self._bytes_max)
-        count = size = 0
+        keys: list[bytes] = []
+        size = 0
         for record_key, record in self._table.records.scan(self._tracker.cursor, end):
-            if size + count * RECORD_COST_BYTES >= bytes_max:
+            if size + len(keys) * RECORD_COST_BYTES >= bytes_max:
                 end = record_key
                 break
             self._add(record_key, record)
-            count += 1
+            keys.append(record_key)
             size += len(record_key) + len(record)
+        self._table.fingerprints.check_range(self._tracker.cursor, end, keys)
         self._tracker.cursor = end
-        return count, size
+        return len(keys), size
 
     def _add(self, record_key: bytes, record: bytes) -> None:
         """Verifies a record unless it is empty, and adds it to the part of the child that gets its slot."""

@@ -129,6 +129,13 @@ class Fingerprints:
         if inner[0] < inner[1]:
             _compare(_between(found, *inner), "".join(self._prints[first + 1 : last]))
 
+    def checked_keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
+        """Returns the first `most` keys in `[lo, hi)`. Raises: `Corruption` if the store hides or misorders some."""
+        found = self._records.keys(lo, hi, most)
+        if most:
+            self.check_range(lo, found[-1] + b"\0" if len(found) == most else hi, found)
+        return found
+
     def add(self, key: bytes) -> None:
         """Adds the fingerprint (a 16-bit hash) of a key that is about to be created, so that it is noticed if the store
         ever loses the key.

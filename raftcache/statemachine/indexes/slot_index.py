@@ -15,7 +15,6 @@ from xxhash import xxh3_64_intdigest
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
-from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
 
 HASH_BITS: Final = 39
@@ -47,7 +46,7 @@ class SlotIndex:
         self._next = data_prefix(namespace)
         self._end = data_prefix(namespace + 1)
 
-    def extend(self, records: Records, fingerprints: Fingerprints) -> bool:
+    def extend(self, fingerprints: Fingerprints) -> bool:
         """Does one step of building the index: it adds up to `EXTEND_KEYS` more stored keys, and returns whether it now
         has all.
 
@@ -55,12 +54,10 @@ class SlotIndex:
         that exist.
         """
         if self._next != self._end:
-            found = records.keys(self._next, self._end, EXTEND_KEYS)
-            reached = found[-1] + b"\0" if len(found) == EXTEND_KEYS else self._end
-            fingerprints.check_range(self._next, reached, found)
+            found = fingerprints.checked_keys(self._next, self._end, EXTEND_KEYS)
             for record_key in found:
                 self.update(record_key[DATA_PREFIX_BYTES:], exists=True)
-            self._next = reached
+            self._next = found[-1] + b"\0" if len(found) == EXTEND_KEYS else self._end
         return self._next == self._end
 
     def update(self, key: bytes, *, exists: bool) -> None:

@@ -558,7 +558,9 @@ class KeyTable:
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         old = self._verified_record(record_key)
-        if old is not None or record is not None:
+        if old is None and record is None:
+            self.fingerprints.check_absent(record_key)
+        else:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
             kind = ChangeKind.DELETED if record is None else ChangeKind.PUT
             self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
@@ -650,8 +652,8 @@ class KeyTable:
             used = self.usage[namespace] = NamespaceUsage()
         added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
         if old is None:
+            self.fingerprints.add(record_key)  # First, because a key that the store hides is damage, and no bug.
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
-            self.fingerprints.add(record_key)
             added = 1
         else:
             slot_hash.subtract(old)

@@ -98,11 +98,8 @@ class PageDeleter:
         """Deletes the stored pages with numbers in `[lo, hi)` in order, until this deleter reaches its limit of pages
         or bytes. Returns the number below which no page of the range is left.
         """
-        table, most = self._table, self._pages_left
         first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
-        found = table.records.keys(first, end, most)
-        # A damaged store that hid a page would make this replica differ from the others.
-        table.fingerprints.check_range(first, found[-1] + b"\0" if len(found) == most else end, found)
+        found = self._table.fingerprints.checked_keys(first, end, self._pages_left)
         self._pages_left -= not found
         for record_key in found:
             self._delete(record_key[DATA_PREFIX_BYTES:])

@@ -122,7 +122,7 @@ class ListKeys(KeyspaceRead):
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
         order.idle_ticks = 0
         page = ScanResult(table.revision)
-        reached = self._fill(page, order, table) if order.extend(table.records, table.fingerprints) else self.lo
+        reached = self._fill(page, order, table) if order.extend(table.fingerprints) else self.lo
         page.count, page.more, page.next_key = len(page.entries), reached < self.hi, reached.to_bytes(8, "big")
         return page
 
@@ -187,7 +187,7 @@ class PickKey(Operation):
         prefix = data_prefix(self.namespace)
         lo, hi = stored_range(self.lo, self.hi)
         begin, end = prefix + lo, data_prefix(self.namespace + 1) if hi is None else prefix + hi
-        if used is None or not table.records.keys(begin, end, 1):
+        if used is None or not table.fingerprints.checked_keys(begin, end, 1):
             return ScanResult(table.revision)
         key = table.fingerprints.pick_random(begin, end, self.draw)
         return ScanResult(table.revision, [], used.keys, True, key[DATA_PREFIX_BYTES:])
