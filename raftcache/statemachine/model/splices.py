@@ -2,15 +2,21 @@
 
 A *splice* replaces a range of the old bytes. It is encoded as its offset, the number of bytes that it removes and the
 number that it inserts (u32 each), followed by the inserted bytes. The splices of one page ascend and do not overlap.
+
+The checksum of the old bytes precedes them. So a replica refuses splices that a leader has computed from another page
+than its own, and the consistency check then replaces the state of the minority.
 """
 
 from struct import Struct
 from typing import Final
 
+from xxhash import xxh32_digest
+
 from raftcache.errors import InvalidRequest
 
 _SPLICE: Final = Struct(">III")
 _SPLICE_BYTES: Final = 12
+_CHECKSUM_BYTES: Final = 4
 
 _HEAD_BYTES: Final = 3
 """The number of bytes at the start of a page that hold its count of elements. They change with every insertion,
@@ -22,21 +28,21 @@ def splices_between(old: bytes, new: bytes) -> bytes:
     """Returns the encoded splices that turn `old` into `new`. They are short if the two differ in one place."""
     shorter = min(len(old), len(new))
     if shorter <= _HEAD_BYTES + 2 * _SPLICE_BYTES:
-        return _SPLICE.pack(0, len(old), len(new)) + new
+        return xxh32_digest(old) + _SPLICE.pack(0, len(old), len(new)) + new
     head = b"" if new.startswith(old[:_HEAD_BYTES]) else _SPLICE.pack(0, _HEAD_BYTES, _HEAD_BYTES) + new[:_HEAD_BYTES]
     start = _HEAD_BYTES + common_prefix_bytes(old[_HEAD_BYTES:], new[_HEAD_BYTES:])
     kept = _common_suffix_bytes(old, new, shorter - start)
     inserted = new[start : len(new) - kept]
-    return head + _SPLICE.pack(start, len(old) - kept - start, len(inserted)) + inserted
+    return xxh32_digest(old) + head + _SPLICE.pack(start, len(old) - kept - start, len(inserted)) + inserted
 
 
 def apply_splices(old: bytes, splices: bytes) -> bytes:
     """Returns the bytes that the encoded `splices` make of `old`.
 
-    Raises: `InvalidRequest` if they are malformed, or do not fit `old`.
+    Raises: `InvalidRequest` if they are malformed, or were made for other bytes than `old`.
     """
     parts: list[bytes] = []
-    copied = at = 0
+    copied, at = 0, _CHECKSUM_BYTES
     while at + _SPLICE_BYTES <= len(splices):
         offset, removed, inserted = _SPLICE.unpack_from(splices, at)
         if offset < copied or offset + removed > len(old):
@@ -44,7 +50,7 @@ def apply_splices(old: bytes, splices: bytes) -> bytes:
         at += _SPLICE_BYTES + inserted
         parts += (old[copied:offset], splices[at - inserted : at])
         copied = offset + removed
-    if at != len(splices):
+    if at != len(splices) or not splices.startswith(xxh32_digest(old)):
         raise InvalidRequest("the change of a collection does not fit its stored page; nothing was changed")
     parts.append(old[copied:])
     return b"".join(parts)

@@ -266,3 +266,12 @@ def test_damage_to_a_page_is_found(damage: str) -> None:
     with pytest.raises(Corruption):
         [scrub.step() for _ in range(9) if not scrub.done]
     assert not verify(records).ok
+
+
+def test_change_that_was_computed_from_another_page_is_refused() -> None:
+    """A replica keeps its page if the leader's differed from it, although the key's revision is the same on both."""
+    leader, follower = filled(), filled()
+    table = leader.machine.table
+    for key in leader.machine.first_keys(PAGES, 99):
+        table.put_record(key, PAGES, table.stored(key, PAGES).value.replace(b"value", b"older"))
+    assert "does not fit its stored page" in follower.refused(leader.prepare(KEY, range(1))).message
