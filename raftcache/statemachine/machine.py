@@ -117,6 +117,7 @@ from raftcache.statemachine.tables.meta import (
     SlotOwnership,
     StoredConfiguration,
     count_usage,
+    hash_metadata,
 )
 from raftcache.statemachine.tables.namespaces import NamespaceTable
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain, shard_of_session
@@ -195,8 +196,6 @@ class StateMachine:
         split has closed it.
         """
         self._configuration = StoredConfiguration.load(records)
-        self._configuration_touched = False
-        self._ownership_touched = False
         self._keys = KeyTable(self._records, StateHash.load(records), state.revision, inventory.usage)
         self._keys.clock_ms = state.clock_ms
         self._term = state.applied_term
@@ -281,6 +280,7 @@ class StateMachine:
             session_number=0,
             session_count=0,
             session_hash=0,
+            metadata_hash=hash_metadata(records),
         ).store(records)
 
     # --- State --------------------------------------------------------------------------------------------------------
@@ -696,7 +696,6 @@ class StateMachine:
         """Applies a Raft configuration entry by remembering `data`, so that snapshots of the state include it."""
         self._begin(index, term)
         self._configuration = StoredConfiguration(index, term, data)
-        self._configuration_touched = True
         self._end(index, term)
 
     @property
@@ -766,12 +765,8 @@ class StateMachine:
         assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
         self._mark_inconsistent()
         records = self._records
-        if self._configuration_touched:
-            self._configuration.store(records)
-            self._configuration_touched = False
-        if self._ownership_touched:
-            self.ownership.store(records)
-            self._ownership_touched = False
+        self._configuration.store(records)
+        self.ownership.store(records)
         ShardUsage(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
         records.freeze()
@@ -788,6 +783,7 @@ class StateMachine:
             session_number=self._sessions.last_number,
             session_count=len(self._sessions),
             session_hash=0,
+            metadata_hash=hash_metadata(records),
         )
         self._flushing = self._position(), state
 
@@ -1041,7 +1037,6 @@ class StateMachine:
             case SetCachedSlots():
                 self.ownership.cached_slots = operation.bitmap
                 self.ownership.delegation_ms = operation.delegation_ms if operation.bitmap else 0
-                self._ownership_touched = True
                 return WriteResult(keys.revision)
             case SplitOperation():
                 return self._execute_split(operation, index, position)
@@ -1072,7 +1067,6 @@ class StateMachine:
         """Executes a command of a shard split, which is number `position` in the log entry `index`."""
         phase = self.ownership.phase
         result = operation.execute(self.ownership, self._keys, index, position)
-        self._ownership_touched = True
         if self.ownership.phase is not phase:
             self._follow_phase()
         return result

@@ -149,3 +149,4 @@ def _compare(
         found.add(
             f"the shard has {len(sessions)} sessions, and {state.session_count} were stored, or their hash differs"
         )
+    state.check_metadata(records)

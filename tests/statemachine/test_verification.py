@@ -7,16 +7,18 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 from raftcache.errors import Corruption
-from raftcache.ids import Slot
+from raftcache.ids import Index, Slot
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_DATA, TABLE_HASHES, seal, table_end, unseal
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
-from raftcache.statemachine.operations import Delete, Put, SessionStamp
+from raftcache.statemachine.operations import Delete, Put, SessionStamp, SetCachedSlots
+from raftcache.statemachine.tables.meta import CONFIGURATION_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SLOT_BITMAP_BYTES
 from raftcache.statemachine.tables.state_hash import PAGE_SLOTS, PAGE_VERSION, page_key
 from raftcache.statemachine.verification import PROBLEMS_MAX, verify
+from raftcache.storage.backup.stream import pack
 from tests.framework.fakes.records import MemoryRecords
-from tests.framework.statemachine.shard import Shard
+from tests.framework.statemachine.shard import TERM, Shard
 
 
 @pytest.fixture
@@ -190,3 +192,19 @@ def test_each_key_is_read_once(shard: Shard, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(records, "scan", counted)
     assert verify(records).ok
     assert keys == [key for key in read if key.startswith(TABLE_DATA)]
+
+
+@pytest.mark.parametrize("key", [CONFIGURATION_KEY, NAMESPACES_KEY, OWNERSHIP_KEY])
+def test_outdated_metadata_is_found(key: bytes) -> None:
+    """A state with an earlier version of a metadata record fails, and so becomes neither a snapshot nor a backup."""
+    shard, versions = Shard(), []
+    for number in (1, 2):
+        shard.allot()
+        shard.one(SetCachedSlots(bytes([number]) * SLOT_BITMAP_BYTES, 1000))
+        shard.machine.apply_configuration(Index(shard.machine.applied_index + 1), TERM, b"%d" % number)
+        versions.append(shard.records.get(key) or b"")
+    records = shard.records
+    records.put(key, versions[0])
+    assert ["a metadata record is missing, or is an outdated version"] == verify(records).problems
+    with pytest.raises(Corruption, match="outdated version"):
+        next(pack(records))

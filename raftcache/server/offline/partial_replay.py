@@ -74,7 +74,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.meta import AppliedState, ShardPhase, SlotOwnership
+from raftcache.statemachine.tables.meta import AppliedState, ShardPhase, SlotOwnership, hash_metadata
 from raftcache.storage.lmdb.records import LmdbRecords
 
 UNSTORED_BYTES_MAX = 32 << 20
@@ -126,9 +126,9 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
         partial.lose(check_collections(machine.table))
         machine.flush()
         state.loss.keys = sorted(key for key in partial.lost if namespace_of(key) not in PAGE_NAMESPACES)
-        replace(AppliedState.load(records), applied_index=index).store(records)
         if partial.closed is not None:
             partial.closed.store(records)
+        replace(AppliedState.load(records), applied_index=index, metadata_hash=hash_metadata(records)).store(records)
 
 
 class _PartialReplay:

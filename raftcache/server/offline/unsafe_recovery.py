@@ -41,7 +41,14 @@ from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, slot_of_record, table_end
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import AppliedState, ShardPhase, ShardUsage, SlotOwnership, StoredConfiguration
+from raftcache.statemachine.tables.meta import (
+    AppliedState,
+    ShardPhase,
+    ShardUsage,
+    SlotOwnership,
+    StoredConfiguration,
+    hash_metadata,
+)
 from raftcache.storage import quarantine
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.wal.inspection import entries_after
@@ -203,6 +210,7 @@ class UnsafeRecovery:
                     )
                 assert records is not None, f"shard {finding.shard} had a state in the trial"
                 replace(SlotOwnership.load(records), ranges=expected.slots).store(records)
+                replace(AppliedState.load(records), metadata_hash=hash_metadata(records)).store(records)
                 yield records
 
 

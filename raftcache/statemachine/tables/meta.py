@@ -1,8 +1,8 @@
 """The state machine's metadata records: how far it has applied, which slots it owns, and its Raft configuration.
 
     M state           applied position, clock, counts and hashes; written at every flush
-    M ownership       shard, slot ranges, the state of a split, and the cached slots; written when they change
-    M configuration   the Raft configuration, as opaque bytes; written when it changes
+    M ownership       shard, slot ranges, the state of a split, and the cached slots; written at every flush
+    M configuration   the Raft configuration, as opaque bytes; written at every flush
     M sessions        the session limits, which decide state; written once, at creation
     M inventory       the wall-clock time, and the usage of each namespace; written at every flush
     M namespaces      their settings and quota shares (`namespaces.py`); written at every flush once there are any
@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct
 from struct import error as struct_error
+
+from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
@@ -48,7 +50,7 @@ USAGE_KEY = TABLE_META + b"inventory"
 NAMESPACES_KEY = TABLE_META + b"namespaces"
 META_KEYS = (CONFIGURATION_KEY, USAGE_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
 
-_STATE = Struct(">BBQQQQQ16sQQ16s")
+_STATE = Struct(">BBQQQQQ16sQQ16s8s")
 _OWNERSHIP = Struct(">BQBIQQQIIHH")
 _RANGE = Struct(">HH")
 _CACHED_SLOTS = Struct(f">I{SLOT_BITMAP_BYTES}s")
@@ -80,6 +82,8 @@ class AppliedState:
     session_count: int
     session_hash: int
     """The sum modulo 2^128 of the hashes of all session records. It is meaningless unless `complete` is set."""
+    metadata_hash: bytes
+    """The `hash_metadata` of the same flush."""
 
     def store(self, records: Records) -> None:
         """Writes the applied log position, counts and hashes to `records`, which marks the stored state as
@@ -97,6 +101,7 @@ class AppliedState:
             self.session_number,
             self.session_count,
             self.session_hash.to_bytes(HASH_BYTES, "big"),
+            self.metadata_hash,
         )
         records.put(STATE_KEY, seal(STATE_KEY, body))
 
@@ -116,7 +121,7 @@ class AppliedState:
         """
         body = _body_of(STATE_KEY, record)
         try:
-            _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest = (
+            _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest, metadata = (
                 _STATE.unpack(body)
             )
         except struct_error as error:
@@ -132,7 +137,13 @@ class AppliedState:
             session_number=number,
             session_count=sessions,
             session_hash=int.from_bytes(session_digest, "big"),
+            metadata_hash=metadata,
         )
+
+    def check_metadata(self, records: Records) -> None:
+        """Raises `Corruption` unless the other metadata in `records` is of the same flush as this record."""
+        if self.metadata_hash != hash_metadata(records):
+            raise Corruption("a metadata record is missing, or is an outdated version")
 
 
 class ShardPhase(IntEnum):
@@ -363,6 +374,12 @@ class ShardUsage:
             return ShardUsage(_USAGE_HEAD.unpack_from(body)[1], usage)
         except struct_error as error:
             raise damaged_record_error(USAGE_KEY, body, f"is no inventory: {error}") from error
+
+
+def hash_metadata(records: Records) -> bytes:
+    """Returns a checksum over the metadata records that a flush writes before its `AppliedState`."""
+    keys = (CONFIGURATION_KEY, USAGE_KEY, NAMESPACES_KEY, OWNERSHIP_KEY)
+    return xxh3_64_digest(b"".join([records.get(key) or b"" for key in keys]))
 
 
 def count_usage(records: Records) -> dict[int, NamespaceUsage]:

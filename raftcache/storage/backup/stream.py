@@ -83,6 +83,7 @@ class BackupShardHeader:
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         state, ownership, inventory = AppliedState.load(records), SlotOwnership.load(records), ShardUsage.load(records)
+        state.check_metadata(records)
         namespaces = NamespaceTable({})
         namespaces.load(records)
         return BackupShardHeader(

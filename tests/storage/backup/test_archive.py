@@ -15,7 +15,6 @@ from raftcache.errors import Corruption, PreconditionFailed, Unavailable, Unsupp
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import Put
-from raftcache.statemachine.tables.meta import SlotOwnership
 from raftcache.storage.backup import archive as backup_archive
 from raftcache.storage.backup import manifest as backup_manifest
 from raftcache.storage.backup import state_copy, stream
@@ -126,8 +125,7 @@ def test_a_backup_has_each_slot_exactly_once(tmp_path: Path, slots: list[tuple[i
     archive = BackupArchive(str(tmp_path), "one")
     manifest = archive.begin(cluster=1, settings={}, now_ms=0)
     for number, each in enumerate(slots, 1):
-        SlotOwnership(number, (each,)).store((shard := Shard()).records)
-        store(archive, manifest, shard)
+        store(archive, manifest, Shard(shard=number, ranges=(each,)))
     with pytest.raises(Corruption, match=complaint):
         archive.finish(manifest, AuthTable())
 
