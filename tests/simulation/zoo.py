@@ -99,9 +99,10 @@ from raftcache.shard.watch.feed import ShardFeed
 from raftcache.shard.watch.history import HistoryPage
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
+from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model import layout
+from raftcache.statemachine.model import layout, splices
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.records import Records
@@ -1786,6 +1787,15 @@ def cache_totals_leak(patch: Patches) -> None:
         self._totals.copies = copies
 
     original = patch.set(CopyTable, "close", close)
+
+
+# --- Lost writes ------------------------------------------------------------------------------------------------------
+
+
+@_bug("a record with a valid checksum counts as current, and splices fit any page", "release 0.4.0", "outdated pages")
+def outdated_record_trusted(patch: Patches) -> None:
+    patch.set(RecordChecksums, "check", lambda self, key, record: None)
+    patch.set(splices, "xxh32_digest", lambda old: bytes(4))
 
 
 # --- The scrub: caught by tests/shard/repair/test_scrub.py ----------------------------------------------------------------------

@@ -14,7 +14,8 @@ Rules of this file:
 - A commit costs time for its changed leaves and one branch, because every in-process test runs this code.
 - Manifests, snapshot files and all syncs are production code, on a disk that loses and tears what was not synced.
 
-Caveat: reads never touch the file. Damage under a running replica shows only when the file is verified or copied.
+Caveat: reads never touch the file. Damage under a running replica shows only when the file is verified or copied,
+except for `PagedEngine.lose_write`.
 """
 
 import marshal
@@ -22,6 +23,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
+from random import Random
 from struct import Struct
 from zlib import crc32
 
@@ -234,6 +236,13 @@ class PagedEngine:
         oldest = database.oldest_pinned()
         return PAGE_BYTES * sum(len(pages) for commit, pages in database.replaced if commit > oldest)
 
+    def lose_write(self, draw: Random) -> tuple[int, bytes] | None:
+        """Gives readers an earlier version of a random leaf from now on. As in LMDB, later commits build on it.
+
+        Returns the offset of that leaf in the file and its earlier bytes, or None if no leaf has such a version.
+        """
+        return self._require_open().revert_leaf(draw)
+
     def _require_open(self) -> "_Database":
         assert self._database is not None, "the database is closed"
         return self._database
@@ -285,6 +294,8 @@ class _Database:
         self._leaves: list[Leaf] = []
         self._leaf_of: dict[bytes, int] = {}
         """The position in `_leaves` of the leaf that holds each key."""
+        self._versions: dict[int, deque[bytes]] = {}
+        """The last few contents that were written for each leaf, by its position."""
         self._extents: dict[int, Extent] = {}
         """The extent of each leaf that has records, by its position, and that of the branch under -1."""
         self._taken = bytearray(b"\1")
@@ -338,6 +349,25 @@ class _Database:
         self.root, self.last_commit = root, self.last_commit + 1
         self.records.flush()
 
+    def revert_leaf(self, draw: Random) -> tuple[int, bytes] | None:
+        """Does `PagedEngine.lose_write`. A leaf with uncommitted writes is not read from the disk, and so is spared."""
+        dirty = {self._leaf_of.get(key) for key in self.records.written_keys()}
+        choices = [
+            (position, content)
+            for position, versions in self._versions.items()
+            for content in versions
+            if position >= 0 and position in self._extents and position not in dirty and content != versions[-1]
+        ]
+        if not choices:
+            return None
+        position, content = draw.choice(choices)
+        for key in self._leaves[position]:
+            self.records.delete(key)
+        for key, value in marshal.loads(content).items():
+            self.records.put(key, value)
+        first, size, _ = self._extents[position]
+        return first * PAGE_BYTES, content[:size]
+
     def _place(self, key: bytes) -> int:
         """Brings the leaf of `key` up to date with the records in memory, and returns its position."""
         position, value = self._leaf_of.get(key), self.records.get(key)
@@ -360,6 +390,7 @@ class _Database:
             self.replaced_bytes += len(pages) * PAGE_BYTES
             self.live_bytes -= len(pages) * PAGE_BYTES
         if content:
+            self._versions.setdefault(position, deque(maxlen=3)).append(content)
             first = self._taken.find(bytes(-(-len(content) // PAGE_BYTES)))
             extent = self._extents[position] = (first if first > 0 else len(self._taken), len(content), crc32(content))
             self._take(pages_of(extent))

@@ -297,7 +297,8 @@ class InvariantChecker:
             self._mirrors.pop(replica.replica_id, None)
             machine.subscribe(partial(self._on_changes, replica.shard))
         if replica.replica_id not in self._mirrors and not machine.table.is_filling:
-            self._mirrors[replica.replica_id] = ChangeFeedCopy(machine)
+            if not self._world.budget.has_outdated_keys(machine):
+                self._mirrors[replica.replica_id] = ChangeFeedCopy(machine)
 
     def _on_changes(self, shard: ShardId, index: Index, changes: ChangeList) -> None:
         found: dict[tuple[ShardId, int], list[Change]] = {}
@@ -565,7 +566,7 @@ class InvariantChecker:
     def _compare_mirror(self, replica: Replica) -> None:
         mirror = self._mirrors.get(replica.replica_id)
         if mirror is not None and mirror.machine is replica.machine and not replica.stopped:
-            problem = mirror.problem()
+            problem = "" if self._world.budget.has_outdated_keys(mirror.machine) else mirror.problem()
             if problem:
                 self._fail("changes", replica, problem)
 

@@ -26,6 +26,9 @@ from typing import TYPE_CHECKING
 
 from raftcache.errors import UnsupportedVersion
 from raftcache.ids import Index, NodeId, ShardId
+from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import TABLE_DATA, hash_of, table_end
 from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
@@ -74,6 +77,8 @@ class DamageBudget:
         """For each node, the log segments that have lost a batch and the files of states that were damaged."""
         self._hit: set[tuple[NodeId, _EntryId]] = set()
         """The copies of entries that were damaged. They never count as intact again."""
+        self._lost_writes: set[StateMachine] = set()
+        """The state machines under which a write was lost."""
 
     def damage(self, node: SimulatedNode, *, target: str, kind: str, draw: Random) -> None:
         """Does the damage `kind` (a key of `DAMAGE`) to a file of `target` (a key of `TARGETS`), if the budget allows
@@ -94,11 +99,40 @@ class DamageBudget:
                 self._do(node, files, lost)
                 return
 
+    def lose_state_write(self, node: SimulatedNode, draw: Random) -> None:
+        """Makes the database of one of the node's running replicas return an earlier version of a page.
+
+        It spares a state that has only just been loaded, for which docs/guarantees.md makes an exception.
+        """
+        replicas = [each for each in _running(node) if each.machine.checks_all_versions]
+        if not replicas or not self._may_suffer(node, "checkpoint"):
+            return
+        replica = draw.choice([each for each in replicas for _ in range(4 if each.shard else 1)])
+        path = replica.state.data_path
+        if node.disk.exists(path) and (earlier := replica.state._live.lose_write(draw)) is not None:
+            self._world.checker.count(f"lost state writes at {'leaders' if replica.is_leader else 'followers'}")
+            self._lost_writes.add(replica.machine)
+            self._do(node, DamageSite(node.disk, path, path, draw).patched([(path, *earlier)]), [])
+
+    def has_outdated_keys(self, machine: StateMachine) -> bool:
+        """Returns whether a lost write has left the state machine with other keys or values than it has written."""
+        if machine not in self._lost_writes:
+            return False
+        memtable = machine.table.records
+        records = dict(memtable.stored.scan(TABLE_DATA, table_end(TABLE_DATA))) | memtable.frozen | memtable.active
+        hashes = [hash_of(record) for key, record in records.items() if record and key.startswith(TABLE_DATA)]
+        return sum(hashes) != machine.state_hash
+
     def unrepaired(self) -> list[str]:
-        """Returns a message for each damaged log segment that still exists. A checkpoint that nobody needs may stay
-        damaged.
+        """Returns a message for each replica with outdated keys, and each damaged log segment that still exists. A
+        checkpoint that nobody needs may stay damaged.
         """
         return [
+            f"replica {replica.replica_id} still has outdated keys"
+            for node in self._world.nodes.values()
+            for replica in _running(node)
+            if self.has_outdated_keys(replica.machine)
+        ] + [
             f"node {node.node} still has the damaged {path}"
             for node in self._world.nodes.values()
             for path in sorted(self._wounds.get(node.node, ()))
@@ -134,7 +168,7 @@ class DamageBudget:
 
     def _has_open_wounds(self, node: SimulatedNode) -> bool:
         """Returns whether the node still has a damaged log segment, or a state that its next start would refuse."""
-        return any(
+        return any(each.machine in self._lost_writes for each in _running(node)) or any(
             node.disk.exists(path) if TARGETS["log"] in path else not node.checkpoints.is_intact(_replica_of(path))
             for path in self._wounds[node.node]
         )
@@ -208,6 +242,12 @@ class DamageBudget:
             for log in map(wal.log, wal.replicas())
             if log.shard == shard
         )
+
+
+def _running(node: SimulatedNode) -> list[Replica]:
+    """Returns the node's replicas that run and have a state."""
+    replicas = node.engine.replicas.values() if node.engine is not None else ()
+    return [each for each in replicas if each.machine is not None and not each.stopped and each.state.is_open]
 
 
 def state_files(node: SimulatedNode) -> list[str]:

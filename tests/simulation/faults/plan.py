@@ -56,6 +56,8 @@ FIRST_CACHE_SEED = 1_798_514_000
 """The lowest seed that may draw caching clients. Tests name lower seeds, whose plans must not change."""
 FIRST_TARGETED_SEED = 1_798_530_000
 """The lowest seed that may draw one of the `TARGETED_PLANS`. Tests name lower seeds, whose plans must not change."""
+FIRST_LOST_WRITE_SEED = 1_798_569_000
+"""The lowest seed whose running replicas may lose writes. Tests name lower seeds, whose plans must not change."""
 TARGETED_SHARE = 0.3
 """The share of the seeds that do. Those plans are short, so their share of the CPU time is far smaller."""
 CACHE_SHARE = 0.3
@@ -370,6 +372,8 @@ def draw_plan(
         plan = _draw_without_splits(seed, safety_ms, budget, planner=planner)
     drawn = seed >= FIRST_SPLIT_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
     plan = with_splits(plan) if splits or drawn else plan
+    may_lose_writes = seed >= FIRST_LOST_WRITE_SEED and (plan.flips_node or plan.budget == "minority")
+    plan = with_lost_writes(plan) if may_lose_writes and random.Random(f"loses {seed}").random() < 0.6 else plan
     return with_caches(plan) if caches else plan
 
 
@@ -610,6 +614,23 @@ def with_splits(plan: Plan) -> Plan:
     )
 
 
+def with_lost_writes(plan: Plan) -> Plan:
+    """Returns the plan with lost writes in the databases of running replicas. It must have a `flips_node`, which then
+    loses them, or the budget "minority".
+    """
+    draw = random.Random(f"lost writes {plan.seed}")
+    script = _Script(draw, plan.safety_ms, list(plan.faults))
+    script.every(
+        draw.choice([200, 700]),
+        lambda t: Fault(
+            t, "lost state write", plan.flips_node or draw.randint(1, plan.nodes), number=draw.getrandbits(30)
+        ),
+    )
+    # Records must leave the memtable to be lost, and only the scrub finds those that nobody reads.
+    settings = replace(plan.settings, memtable_bytes=draw.choice([1, 1, 1, 3_000]), scrub_bytes_per_second=16 << 20)
+    return replace(plan, settings=settings, faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)))
+
+
 def caching(seed: int, scenario: str = "mixed") -> Plan:
     """Returns a plan with many cache hits and recalls for its CPU time, and without other feature workloads."""
     return with_caches(replace(_for_caches(seed, SAFETY_MS, scenario), features=()))
@@ -747,6 +768,14 @@ def _damaged_node(plan: Plan, script: _Script, *, target: str, kinds: tuple[str,
             Fault(at_ms, f"damage {target}", node, how=draw.choice(kinds), number=draw.getrandbits(30)),
         ]
     return replace(plan, budget="minority", shards=draw.choice([2, 3]), value_bytes_max=700)
+
+
+def _lost_writes(plan: Plan, script: _Script, *, features: tuple[str, ...]) -> Plan:
+    """One node after the other loses writes of its databases while one of the `features` runs."""
+    settings = replace(plan.settings, log_bytes_per_checkpoint=script.draw.choice([2_000, 1 << 20]))
+    plan = with_lost_writes(replace(plan, settings=settings, budget="minority"))
+    script.faults += plan.faults
+    return replace(plan, features=(script.draw.choice(features),), clients=0)
 
 
 def _damaged_cluster(plan: Plan, script: _Script) -> Plan:
@@ -939,6 +968,8 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "lost log ends": partial(_damaged_node, target="log", kinds=("short file",)),
     "damaged hard state": partial(_damaged_node, target="hard state", kinds=("flipped bit", "missing file")),
     "gaps in all logs": _damaged_cluster,
+    "outdated pages": partial(_lost_writes, features=("hash", "queue")),
+    "outdated keys": partial(_lost_writes, features=("evict", "ttl", "lease", "lock", "backup", "flush", "range")),
     "failovers": _failovers,
     "returning leaders": _returning_leaders,
     "reads during transfers": _reads_during_transfers,
