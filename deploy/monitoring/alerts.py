@@ -113,7 +113,7 @@ ALERTS = (
     ),
     Alert(
         "UnderReplicated",
-        "Shards have fewer reachable replicas than the cluster's replica count.",
+        "Shards have fewer reachable, caught-up replicas than the cluster's replica count.",
         "replica-count.md#shards-have-too-few-replicas",
         f"max by (job) ({names.SHARDS_UNDER_REPLICATED.name}) > 0",
         # Healing begins after ten minutes by default.

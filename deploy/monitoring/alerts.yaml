@@ -103,7 +103,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Shards have fewer reachable replicas than the cluster's replica count."
+          summary: "Shards have fewer reachable, caught-up replicas than the cluster's replica count."
           description: "`raftcache help replica-count` says what to do."
           runbook_path: docs/operating/replica-count.html#shards-have-too-few-replicas
       - alert: RaftcacheDiskFillsUp

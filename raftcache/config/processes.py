@@ -49,13 +49,13 @@ class HostedNode:
             storage=_storage_per_node(self.host.storage, count),
         )
 
-    def sibling_peer_addresses(self) -> list[str]:
-        """Returns the peer addresses of the host's other nodes if this is node 1, and otherwise an empty list.
+    def siblings(self) -> dict[str, str]:
+        """Returns the peer addresses of the host's other nodes by name if this is node 1, and otherwise nothing.
 
-        Node 1 listens on the host's peer address, so it tells `init` and `node join` about the others.
+        Node 1 listens on the host's peer address, so it tells `init`, `node join` and `status` about the others.
         """
-        others = [seat.config().listen for seat in hosted_nodes(self.host)[1:]] if self.number == 1 else []
-        return [listen.advertise_peer or listen.peer for listen in others]
+        others = [seat.config() for seat in hosted_nodes(self.host)[1:]] if self.number == 1 else []
+        return {each.node.name: each.listen.advertise_peer or each.listen.peer for each in others}
 
 
 def hosted_nodes(host: Config) -> list[HostedNode]:

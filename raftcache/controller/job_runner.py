@@ -180,6 +180,7 @@ class JobRunner:
             },
             retention_over=self._retention_over(metadata, full, now_ns),
             failing_voters=receivers.failing_voters,
+            snapshot_failures=receivers.snapshot_failures,
         )
 
     def _retention_over(self, metadata: ClusterMetadata, full: set[NodeId], now_ns: int) -> set[ShardId]:

@@ -195,7 +195,13 @@ class Engine:
             METADATA_DOCUMENT, self.metadata_cache, env, self.registry, self.router.submit
         )
         self.load_reporter = LoadReporter(
-            env, self.registry, self.lifecycle, self.leader_transfers, self.log.latency, self.space_guard
+            env,
+            self.registry,
+            self.lifecycle,
+            self.leader_transfers,
+            self.log.latency,
+            self.space_guard,
+            self.snapshots,
         )
         self.page_gc = PageGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)

@@ -126,15 +126,15 @@ class Node:
         version: str,
         build: str,
         findings: Callable[[], ProcessFindings] = ProcessFindings,
-        siblings: Sequence[str] = (),
+        siblings: dict[str, str] | None = None,
         auth_required: bool = False,
     ) -> None:
         """Creates a server node on the data directory `files`, and registers the RPCs by which others query it and make
         it a member of a cluster. Its replicas do not run before `open`.
 
         `entry` is this node as the cluster metadata should list it. `findings` returns the problems and notices of the
-        process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host. With
-        `auth_required` the node enters no cluster whose access control is off.
+        process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host, by name.
+        With `auth_required` the node enters no cluster whose access control is off.
         """
         self.node = entry.node
         self.cluster = files.cluster
@@ -155,7 +155,7 @@ class Node:
         metadata afterwards.
         """
         self.entry = entry
-        self.siblings = tuple(siblings)
+        self.siblings = siblings or {}
         self.auth_required = auth_required
         self._version = version
         self._build = build
@@ -296,6 +296,7 @@ class Node:
             build=self._build,
             started_ms=self._started_ms,
             findings=self._findings(),
+            siblings=self.siblings,
         )
 
     def _transfer(self, request: TransferLeaderRequest) -> ReplicaId:
@@ -325,7 +326,7 @@ class Node:
             self.cluster,
             NEWEST,
             self.env.realm,
-            siblings=self.siblings,
+            siblings=tuple(self.siblings.values()),
             free_bytes=usable_bytes(self.env),
             auth_required=self.auth_required,
         )

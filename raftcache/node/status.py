@@ -8,7 +8,9 @@ from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
 from raftcache.raft.messages import RaftRole
+from raftcache.raft.progress import FollowerHealth
 from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
@@ -20,6 +22,8 @@ ROLE_NAMES: Final = {
     RaftRole.CANDIDATE: "candidate",
     RaftRole.LEADER: "leader",
 }
+CONNECT_TICKS: Final = 30
+"""The ticks (3 s) after a node's start in which it and its peers may not have dialled each other yet."""
 
 
 class LeaderStatus(Struct, kw_only=True):
@@ -29,8 +33,8 @@ class LeaderStatus(Struct, kw_only=True):
     """Why the shard refuses writes for lack of space, or "" if it accepts them."""
     match_index: dict[ReplicaId, Index]
     """For each other replica, the highest index up to which its log is known to match the leader's."""
-    needs_snapshot: list[ReplicaId]
-    """The voters that are too far behind to catch up from the log."""
+    unreliable: dict[ReplicaId, FollowerHealth]
+    """The health of each member that is not in sync."""
     change_waits_for: str
     """What the shard's membership change is waiting for, or "" if there is none."""
     repair_waits_for: str
@@ -122,6 +126,10 @@ class NodeStatus(Struct, kw_only=True):
     """Whether `write_refusal` is about the disk. Otherwise it is about the memory."""
     log_damage: str
     """A message if the node is repairing its write-ahead log; otherwise ""."""
+    log_blocked: bool
+    """Whether the node's log takes no entries, because it is full or its disk is stuck."""
+    snapshot_failures: dict[ShardId, str]
+    """A message for each shard whose snapshot the node cannot make or receive."""
     log_latency_ms: int
     """How long a write to the node's log takes now."""
     advertised_log_latency_ms: int
@@ -130,6 +138,8 @@ class NodeStatus(Struct, kw_only=True):
     """The usual latency of the node's log if it gives up leaderships to nodes with faster disks; otherwise 0."""
     refused_peers: dict[NodeId, str]
     """The nodes whose connections this node has refused, each with the latest reason."""
+    unreachable_peers: list[NodeId] | None
+    """The members to which the node has no connection, or None during its first `CONNECT_TICKS`."""
     displaced_peers: list[NodeId]
     """The members at whose address another node answers."""
     stalled_jobs: list[int]
@@ -145,12 +155,20 @@ delay `raftcache status` for longer than this timeout.
 
 
 def node_status(
-    env: Env, engine: Engine, *, version: str, build: str, started_ms: int, findings: ProcessFindings
+    env: Env,
+    engine: Engine,
+    *,
+    version: str,
+    build: str,
+    started_ms: int,
+    findings: ProcessFindings,
+    siblings: dict[str, str],
 ) -> NodeStatus:
     """Returns this node's report for `raftcache status`: its release, resources, connections and replicas.
 
     `findings` are the problems that the process has found in itself. The notices about backups, damaged files and
-    balancing are added to them.
+    balancing are added to them, and one if `siblings`, the host's other nodes by name and peer address,
+    have not joined.
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes
@@ -158,6 +176,13 @@ def node_status(
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
     notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
+    # A member may be listed under its old name or address for a few seconds after a restart.
+    listed = {each for entry in metadata.nodes.values() for each in (entry.name, entry.peer_address)}
+    if waiting := ", ".join(name for name, address in siblings.items() if not {name, address} & listed):
+        command = f"raftcache node join {engine.registry.node_entry.peer_address}"
+        notices[f"its host also runs {waiting}, waiting to join the cluster: `{command}`"] = "node_not_joined"
+    peers = [node for node in metadata.nodes if node != engine.registry.node]
+    unreachable = [node for node in peers if not network.connected(node)]
     return NodeStatus(
         version=version,
         build=build,
@@ -170,13 +195,14 @@ def node_status(
         write_refusal=engine.space_guard.write_refusal,
         disk_full=bool(engine.space_guard.disk_low),
         log_damage=engine.log_repair.problem,
+        log_blocked=bool(engine.log.starved_reason) or engine.wal.full or latency.pending_ns() >= STUCK_NS,
+        snapshot_failures=engine.snapshots.failures(),
         log_latency_ms=latency.current_ns() // MS,
         advertised_log_latency_ms=latency.report().current_ns // MS,
         outpaced_latency_ms=latency.steady_ns() // MS if latency.outpaced else 0,
         refused_peers=network.refusals(),
-        displaced_peers=[
-            node for node in metadata.nodes if node != engine.registry.node and network.is_address_taken(node)
-        ],
+        unreachable_peers=unreachable if env.timers.now >= CONNECT_TICKS else None,
+        displaced_peers=[node for node in peers if network.is_address_taken(node)],
         stalled_jobs=engine.controller.stalled_jobs(),
         findings=ProcessFindings(findings.problems, findings.notices | notices, findings.since_ms),
         replicas=[_replica_status(engine, each) for each in engine.replicas.values()],
@@ -234,7 +260,9 @@ def _leader_status(engine: Engine, replica: Replica) -> LeaderStatus:
     return LeaderStatus(
         write_refusal=replica.space.local_refusal or replica.space.quorum_refusal,
         match_index={peer: progress.match for peer, progress in raft.progress.items()},
-        needs_snapshot=[voter for voter in raft.configuration.voters if raft.needs_snapshot(voter)],
+        unreliable={
+            peer: health for peer in raft.progress if (health := raft.health_of(peer)) is not FollowerHealth.IN_SYNC
+        },
         change_waits_for=engine.reconciler.waiting_for.get(replica.shard, ""),
         repair_waits_for=engine.reconciler.disagreements.get(replica.shard, ""),
         diverged=engine.consistency_check.undecided.get(replica.shard, []),

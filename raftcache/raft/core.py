@@ -82,7 +82,7 @@ from raftcache.raft.messages import (
     VoteReply,
     data_bytes_of,
 )
-from raftcache.raft.progress import Inflights, Progress, ProgressState
+from raftcache.raft.progress import FollowerHealth, Inflights, Progress, ProgressState
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.raft.reads import ForwardedReads, ReadQueue
 
@@ -338,6 +338,8 @@ class Raft:
         0. The caller should make a checkpoint when it is set.
         """
 
+        self.behind_compaction = False
+        """On a follower, whether the last heartbeat said that it lacks entries which the leader has compacted."""
         self.log_regressions = 0
         """How often this replica or one of its followers turned out to have lost acknowledged entries, by damage or a
         wiped disk. It stays 0 on healthy nodes.
@@ -659,24 +661,31 @@ class Raft:
         self._replicate_due = True
         self._maybe_send_timeout_now()
 
-    def needs_snapshot(self, peer: ReplicaId) -> bool:
-        """Returns whether this leader knows that `peer` needs a snapshot, because it lost its state machine or lacks
-        compacted entries.
+    def health_of(self, member: ReplicaId) -> FollowerHealth:
+        """Returns whether the group can rely on `member`, which may be this replica. Only a leader may call it.
+
+        Status, metrics, leader transfers, membership changes and the balancer all use this one judgement.
         """
-        progress = self.progress.get(peer)
-        return progress is not None and (progress.state_lost or progress.state is ProgressState.SNAPSHOT)
+        if member == self.id:
+            return FollowerHealth.IN_SYNC
+        progress = self.progress[member]
+        if not progress.responsive:
+            return FollowerHealth.SILENT
+        if self._needs_snapshot(progress):
+            return FollowerHealth.NEEDS_SNAPSHOT
+        if progress.lagging:
+            return FollowerHealth.LAGGING
+        if progress.state_lost:
+            return FollowerHealth.STATE_LOST
+        return FollowerHealth.VERIFYING if progress.state_unverified else FollowerHealth.IN_SYNC
+
+    def _needs_snapshot(self, progress: Progress) -> bool:
+        """Returns whether the follower's next entry is compacted. Between two attempts it is in the PROBE state."""
+        return progress.state is ProgressState.SNAPSHOT or progress.next < self.log.first_index()
 
     def is_transfer_candidate(self, peer: ReplicaId) -> bool:
-        """Returns whether `peer` is a good target for a leader transfer: another voter that is responsive, needs no
-        snapshot, and is not verifying its state. Only a leader may call it.
-        """
-        return (
-            peer != self.id
-            and peer in self.configuration.voters
-            and self.progress[peer].responsive
-            and not self.needs_snapshot(peer)
-            and not self.progress[peer].state_unverified
-        )
+        """Returns whether `peer` is another voter that is in sync, and so could take over. Only a leader may call it."""
+        return peer != self.id and peer in self.configuration.voters and self.health_of(peer) is FollowerHealth.IN_SYNC
 
     def request_snapshot(self, min_index: Index = Index(0)) -> None:
         """Declares this replica's state machine lost (its log is intact), and asks the leader for a snapshot of at
@@ -820,6 +829,7 @@ class Raft:
         """
         self._leader_contact_ns = max(self._leader_contact_ns, at_ns)
         self._election_elapsed = ticks_ago
+        self.behind_compaction = False
 
     # --- output -----------------------------------------------------------------------------------------------------
 
@@ -1154,6 +1164,7 @@ class Raft:
             self._election_elapsed = 0
             for progress in self.progress.values():
                 progress.age_snapshot_request()
+                progress.measure_lag(self.log.commit)
             if self.config.check_quorum and not self._quorum_is_active():
                 # Thesis §6.2: a leader that cannot reach a majority steps down, so that clients look for another.
                 self._become_follower(self.term, NO_REPLICA)
@@ -1187,13 +1198,17 @@ class Raft:
             # A leader that has not committed in its term does not know the commit index (Raft §5.4.2), so nobody is
             # caught up.
             caught_up = commit == self.log.commit and self.committed_in_own_term()
-            self._output.messages.append(Heartbeat(peer, self.id, self.term, commit, position, caught_up))
+            needs_snapshot = not caught_up and self._needs_snapshot(progress)
+            self._output.messages.append(
+                Heartbeat(peer, self.id, self.term, commit, position, caught_up, needs_snapshot)
+            )
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         """Handles a leader's heartbeat on a follower: resets the election timer, advances the commit index, and
         responds without waiting for the disk.
         """
         self._follow(message.from_)
+        self.behind_compaction = message.needs_snapshot
         commit = message.commit
         if not self._may_commit_by_heartbeat(commit):
             commit = self.log.commit
@@ -1371,6 +1386,9 @@ class Raft:
             progress.become_replicate()
         if was_paused or progress.next <= self.log.last_index:
             self._replicate_due = True
+        if progress.lagging and progress.match >= self.log.commit:
+            # The group may quiesce before the next measurement.
+            progress.lagging, progress.lag_timeouts = False, 0
         if progress.match > self.log.commit:
             self._maybe_commit()
         if peer == self.lead_transferee and self.role is RaftRole.LEADER:

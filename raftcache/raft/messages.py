@@ -132,6 +132,7 @@ class Heartbeat:
     `read_position` identifies this round of heartbeats; a majority that echoes it confirms the pending reads (thesis
     §6.4). `caught_up` says that `commit` is the leader's own commit index, so a follower that has applied it lacks
     nothing. Without the flag, a follower that receives only heartbeats would consider itself up to date for ever.
+    `needs_snapshot` says that the follower lacks entries which the leader has compacted.
     """
 
     to: ReplicaId
@@ -140,6 +141,7 @@ class Heartbeat:
     commit: Index
     read_position: int = 0
     caught_up: bool = False
+    needs_snapshot: bool = False
 
 
 @dataclass(slots=True)

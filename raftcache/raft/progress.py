@@ -22,6 +22,31 @@ TIMEOUTS_WITHOUT_REQUEST_MAX = 3
 """The number of election timeouts without a snapshot request after which the leader assumes that a follower has its
 state back. It allows for one lost request, and for timers that are out of step.
 """
+LAG_TIMEOUTS_MAX = 5
+"""The number of election timeouts that a follower may take to acknowledge a committed entry before it counts as
+lagging. As with Kafka's in-sync replicas the limit is a time, because any burst of writes exceeds a number of entries.
+"""
+
+
+class FollowerHealth(IntEnum):
+    """A leader's judgement of whether its group can rely on a member. If several apply, the last one counts."""
+
+    IN_SYNC = 0
+    VERIFYING = 1
+    """It is checking its stored state machine, and cannot lead yet."""
+    STATE_LOST = 2
+    """It has lost its state machine, and cannot lead before it gets a snapshot."""
+    LAGGING = 3
+    """It takes more than `LAG_TIMEOUTS_MAX` to acknowledge committed entries."""
+    NEEDS_SNAPSHOT = 4
+    """It lacks entries that the leader has compacted, whether or not a snapshot is on its way."""
+    SILENT = 5
+    """It does not respond."""
+
+
+def replicates(health: FollowerHealth) -> bool:
+    """Returns whether a member with this health acknowledges new entries, so that it counts towards a majority."""
+    return health < FollowerHealth.LAGGING
 
 
 class ProgressState(IntEnum):
@@ -91,6 +116,9 @@ class Progress:
 
     __slots__ = (
         "inflights",
+        "lag_target",
+        "lag_timeouts",
+        "lagging",
         "match",
         "next",
         "paused",
@@ -150,6 +178,13 @@ class Progress:
         """
         self.silent = False
         """Whether nothing was heard from the follower between the last two quorum checks."""
+        self.lag_target: Index = Index(0)
+        """The leader's commit index of `lag_timeouts` election timeouts ago, which the follower is to reach next."""
+        self.lag_timeouts = 0
+        self.lagging = False
+        """Whether the follower was too slow to reach a `lag_target`, and has since reached neither a later one in time
+        nor the commit index.
+        """
         self.sent_commit: Index = Index(0)
         """The commit index in the last append message sent to the follower."""
         self.read_position = 0
@@ -169,6 +204,15 @@ class Progress:
         if self.state_lost and self.recent_active and not self.snapshot_requested:
             self.timeouts_without_request += 1
             self.state_lost = self.timeouts_without_request <= TIMEOUTS_WITHOUT_REQUEST_MAX
+
+    def measure_lag(self, commit: Index) -> None:
+        """Updates `lagging`, by rounds as in thesis §4.2.1. The leader calls it every election timeout."""
+        if self.match >= self.lag_target:
+            self.lagging = self.lag_timeouts >= LAG_TIMEOUTS_MAX and self.match < commit
+            self.lag_target, self.lag_timeouts = commit, 0
+        else:
+            self.lag_timeouts += 1
+            self.lagging = self.lagging or self.lag_timeouts >= LAG_TIMEOUTS_MAX
 
     def become_probe(self) -> None:
         """Enters the PROBE state, because it is no longer known where the logs agree. Probing starts after the match

@@ -322,7 +322,7 @@ class NodeProcess:
             tracer=telemetry.tracer,
             realm=config.node.realm,
         )
-        siblings = self._hosted.sibling_peer_addresses() if self._hosted else []
+        siblings = self._hosted.siblings() if self._hosted else {}
         findings = partial(self._findings, telemetry)
         node = Node(
             env,

@@ -373,7 +373,8 @@ SHARDS_WITHOUT_QUORUM = _gauge(
 )
 SHARDS_UNDER_REPLICATED = _gauge(
     "raftcache_cluster_shards_under_replicated",
-    "Shards of the whole cluster of which this node can reach fewer voters than the setting `replicas` asks for.",
+    "Shards of the whole cluster of which this node can reach fewer voters than the setting `replicas` asks for. "
+    "A shard's leader also leaves out the voters that cannot keep up.",
 )
 NODE_STOPPED = _gauge(
     "raftcache_node_replicas_stopped", "Replicas on this node that stopped serving because of an error."

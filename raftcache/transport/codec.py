@@ -51,7 +51,7 @@ _HEAD: Final = struct.Struct("<BIII")
 SECTION_HEAD_BYTES: Final = _HEAD.size
 
 _HEARTBEAT: Final = struct.Struct("<IQQQQQB")
-"""A heartbeat record: shard, to, from, term, commit, read position, caught-up flag."""
+"""A heartbeat record: shard, to, from, term, commit, read position, flags (1: caught up, 2: needs a snapshot)."""
 _HEARTBEAT_REPLY: Final = struct.Struct("<IQQQQB")
 """A heartbeat reply record: shard, to, from, term, read position, unverified-state flag."""
 HEARTBEAT_BYTES: Final = _HEARTBEAT.size
@@ -97,7 +97,8 @@ assert len(_ENTRY_KINDS) == len(EntryKind)
 
 def encode_heartbeat(shard: ShardId, m: Heartbeat) -> bytes:
     """Returns the fixed-size wire encoding of a leader's heartbeat for `shard`, to be put into a RAFT frame."""
-    return _HEARTBEAT.pack(shard, m.to, m.from_, m.term, m.commit, m.read_position, m.caught_up)
+    flags = int(m.caught_up) | int(m.needs_snapshot) << 1
+    return _HEARTBEAT.pack(shard, m.to, m.from_, m.term, m.commit, m.read_position, flags)
 
 
 def encode_heartbeat_reply(shard: ShardId, m: HeartbeatReply) -> bytes:
@@ -200,10 +201,10 @@ def decode_section(payload: Payload) -> list[tuple[ShardId, Message]]:
         if heartbeats:
             end = position + heartbeats * _HEARTBEAT.size
             _check_end(end, payload)
-            for shard, to, from_, term, commit, read, level in _HEARTBEAT.iter_unpack(payload[position:end]):
-                if level > 1:
-                    raise ProtocolError(f"a heartbeat of shard {shard} has the flags {level}")
-                messages.append((shard, Heartbeat(to, from_, term, commit, read, level == 1)))
+            for shard, to, from_, term, commit, read, flags in _HEARTBEAT.iter_unpack(payload[position:end]):
+                if flags > 3:
+                    raise ProtocolError(f"a heartbeat of shard {shard} has the flags {flags}")
+                messages.append((shard, Heartbeat(to, from_, term, commit, read, bool(flags & 1), bool(flags & 2))))
             position = end
         if replies:
             end = position + replies * _HEARTBEAT_REPLY.size

@@ -121,7 +121,9 @@ class NodeConditions:
     retention_over: set[ShardId] = field(default_factory=set)
     """The shards that a split has closed, and that have been kept for long enough."""
     failing_voters: dict[ShardId, set[NodeId]] = field(default_factory=dict)
-    """For each shard, the nodes whose voters its leader last reported as silent or without a usable state."""
+    """For each shard, the nodes whose voters its leader last reported as not in sync."""
+    snapshot_failures: dict[ShardId, str] = field(default_factory=dict)
+    """For each shard whose snapshots fail, a message that says on which node and why."""
 
     def voters_down(self, shard: ShardMetadata) -> set[NodeId]:
         """Returns the nodes of the shard's voters that are down, or that the shard's leader cannot rely on."""
@@ -343,7 +345,10 @@ class JobStepper:
         It needs a live majority. The node that gets a replica, `receiver`, must be live, reachable and able to write.
         """
         if not has_majority(shard, self._conditions.live):
-            return f"a majority of shard {shard.shard} to respond"
+            down = tuple(voter.node for voter in shard.voters() if voter.node not in self._conditions.live)
+            return (
+                f"a majority of shard {shard.shard} to respond (down: {format_nodes(down, self.metadata.short_name)})"
+            )
         if receiver is not None and receiver not in self._conditions.live:
             return f"node {self.metadata.short_name(receiver)} to respond"
         if receiver is not None and receiver in self._conditions.full:
@@ -356,6 +361,23 @@ class JobStepper:
         """Returns what the shard's membership change in progress has to wait for, as text for operators, or ""."""
         obstacles = [self._obstacle(shard, receiver) for receiver in (None, *shard.receiving_nodes())]
         return next(filter(None, obstacles), "")
+
+    def _with_cause(self, waits_for: str, shards: list[ShardId]) -> str:
+        """Returns the note `waits_for` of a job that waits for the leaders of `shards`, followed by what is wrong with
+        the first of them that has a failing snapshot, or else too few voters in sync.
+        """
+        conditions, metadata = self._conditions, self.metadata
+        for number in shards:
+            if failure := conditions.snapshot_failures.get(number):
+                return f"{waits_for}; {failure}"
+        for number in shards:
+            shard = metadata.shards[number]
+            down = conditions.voters_down(shard)
+            if 2 * len(down) >= len(shard.voters()) > 0:
+                return (
+                    f"{waits_for}; shard {number} is down or behind on {format_nodes(tuple(down), metadata.short_name)}"
+                )
+        return waits_for
 
     # --- One replica ----------------------------------------------------------------------------------------------------
 
@@ -411,9 +433,8 @@ class JobStepper:
             if (other := self._choose_target(shard, spec.node, successor=None)) is not None:
                 return self._rebuild_elsewhere(job, ReplicaChangeSpec(spec.shard, "add", other), why)
         obstacle = self._obstacle(shard, spec.receiver)
-        return job.with_progress(
-            self._conditions.now_ms, left=1, waits_for=obstacle or f"shard {spec.shard} to change its members"
-        )
+        waits_for = obstacle or self._with_cause(f"shard {spec.shard} to change its members", [spec.shard])
+        return job.with_progress(self._conditions.now_ms, left=1, waits_for=waits_for)
 
     def _rebuild_elsewhere(self, job: Job, spec: ReplicaChangeSpec, why: str) -> Job:
         """Cancels `job`, which rebuilds a replica on its own node, queues a new job for `spec`, and returns the
@@ -541,7 +562,7 @@ class JobStepper:
                 self._moves_left -= slots
                 changing.append(number)
         waits_for = f"the members of {format_shards(changing)} to change" if changing else obstacle
-        return job.with_progress(now_ms, left=len(pending), waits_for=waits_for)
+        return job.with_progress(now_ms, left=len(pending), waits_for=self._with_cause(waits_for, changing))
 
     def _resize(self, job: Job, shard: ShardMetadata, voters: int, held: Counter[NodeId]) -> str:
         """Begins the membership change that takes the shard to `voters` voters, and updates `held`, the planned number
@@ -587,11 +608,9 @@ class JobStepper:
         if not leading:
             return job.with_end(JobState.DONE, conditions.now_ms)
         left = sum(conditions.leading.get((job.id, node), 1) for node in leading)
-        return job.with_progress(
-            conditions.now_ms,
-            left=left,
-            waits_for=f"{format_nodes(leading, self.metadata.short_name)} to transfer leaderships",
-        )
+        waits_for = f"{format_nodes(leading, self.metadata.short_name)} to transfer leaderships"
+        held = [number for node in leading for number in self._shards_by_node[node]]
+        return job.with_progress(conditions.now_ms, left=left, waits_for=self._with_cause(waits_for, held))
 
     def _evacuate(self, job: Job, nodes: tuple[NodeId, ...], successor: NodeId | None) -> Job:
         """Advances a decommission or replacement, and returns the updated job.
@@ -619,9 +638,8 @@ class JobStepper:
                 obstacle = obstacle or waits_for
             else:
                 moving.append(number)
-        return job.with_progress(
-            now_ms, left=left, waits_for=f"the replicas of {format_shards(moving)} to move" if moving else obstacle
-        )
+        waits_for = f"the replicas of {format_shards(moving)} to move" if moving else obstacle
+        return job.with_progress(now_ms, left=left, waits_for=self._with_cause(waits_for, moving))
 
     def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
         """Begins to move one of the shard's replicas off `nodes`, which the job removes from the cluster, unless the

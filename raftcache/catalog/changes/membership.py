@@ -18,6 +18,7 @@ Rules of this file:
 
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Final
 
 from msgspec import structs
 
@@ -36,6 +37,7 @@ from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import Configuration
+from raftcache.raft.progress import FollowerHealth, replicates
 
 # --- Changes of the cluster metadata ----------------------------------------------------------------------------------
 
@@ -240,6 +242,14 @@ def with_missing_replica_repaired(
 
 # --- Steps of the shard's leader --------------------------------------------------------------------------------------
 
+AWAITED: Final = {
+    FollowerHealth.VERIFYING: "verify its state",
+    FollowerHealth.STATE_LOST: "receive a snapshot",
+    FollowerHealth.NEEDS_SNAPSHOT: "receive a snapshot",
+    FollowerHealth.SILENT: "respond",
+}
+"""What a member with this health must do before it can catch up."""
+
 
 def next_step(
     change: ReplicaChange, shard: ShardId, raft: Raft, *, own: ReplicaId, lag_entries_max: int, now_ms: int
@@ -263,7 +273,7 @@ def next_step(
             learner = ConfigurationChange(add_learners=(incoming,))
             return ReconfigureStep(learner, f"replica {incoming} to be recorded as a learner")
         if behind := learner_lag(raft, incoming, lag_entries_max):
-            return WaitStep(behind)
+            return WaitStep(behind, incoming)
         if outgoing == own and len(voters) > 1:
             return TransferLeaderStep()
         # A sole voter cannot transfer its leadership to a learner. Promote the new replica first, and leave afterwards.
@@ -285,15 +295,15 @@ def _removal_step(member: ReplicaId, raft: Raft) -> ChangeStep:
     """
     # A configuration takes effect when it is appended, so one without a live majority would stop the shard.
     if not _has_majority(raft, without=member):
-        return WaitStep(f"a majority of the voters without replica {member} to respond")
+        return WaitStep(f"a majority of the voters without replica {member} to respond and catch up")
     return ReconfigureStep(ConfigurationChange(remove=(member,)), f"the removal of replica {member} to be committed")
 
 
 def _has_majority(raft: Raft, *, without: ReplicaId = NO_REPLICA) -> bool:
-    """Returns whether a majority of the voters responds to this leader, as if the voter `without` were removed from the
+    """Returns whether a majority of the voters acknowledges new entries, as if the voter `without` were removed from the
     group.
     """
-    live = {raft.id, *[peer for peer, progress in raft.progress.items() if progress.responsive]}
+    live = {member for member in raft.progress if replicates(raft.health_of(member))}
     return failure_tolerance(set(raft.configuration.voters) - {without}, live) >= 0
 
 
@@ -335,12 +345,10 @@ def learner_lag(raft: Raft, learner: ReplicaId, lag_entries_max: int) -> str:
     progress = raft.progress.get(learner)
     if progress is None or progress.match == 0:
         return f"learner {learner} to receive its first snapshot"
-    if not progress.responsive:
-        return f"learner {learner} to respond"
-    if progress.state_unverified or progress.state_lost:
-        return f"learner {learner} to {'verify its state' if progress.state_unverified else 'receive a snapshot'}"
+    if (health := raft.health_of(learner)) in AWAITED:
+        return f"learner {learner} to {AWAITED[health]}"
     lag = raft.last_index - progress.match
-    if lag > lag_entries_max:
+    if lag > lag_entries_max or health is FollowerHealth.LAGGING:
         return f"learner {learner} to catch up: {lag} entries behind"
     return ""
 

@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import combinations
 
-from raftcache.catalog.changes.membership import failure_tolerance, learner_lag
+from raftcache.catalog.changes.membership import AWAITED, failure_tolerance, learner_lag
 from raftcache.catalog.changes.steps import (
     ChangeStep,
     ReconfigureStep,
@@ -171,7 +171,7 @@ def _growth_step(incoming: tuple[ReplicaId, ...], raft: Raft, lag_entries_max: i
         return ReconfigureStep(ConfigurationChange(add_learners=strangers), "the learners to be recorded")
     for learner in incoming:
         if behind := learner_lag(raft, learner, lag_entries_max):
-            return WaitStep(behind)
+            return WaitStep(behind, learner)
     return ReconfigureStep(ConfigurationChange(add_voters=incoming), "the new configuration to be committed")
 
 
@@ -182,10 +182,13 @@ def _shrink_step(outgoing: tuple[ReplicaId, ...], raft: Raft, lag_entries_max: i
     live = {voter for voter in voters if voter == raft.id or raft.is_transfer_candidate(voter)}
     # A configuration takes effect when it is appended, so one without a live majority would stop the shard.
     if failure_tolerance(staying, live) < 0 or (staying - live and live - staying):
-        return WaitStep(f"replica {min(staying - live, default=raft.id)}, which is to stay, to respond")
+        voter = min(staying - live, default=raft.id)
+        return WaitStep(
+            f"replica {voter}, which is to stay, to {AWAITED.get(raft.health_of(voter), 'catch up')}", voter
+        )
     for voter in sorted((staying & live) - {raft.id}):
         if (lag := raft.last_index - raft.progress[voter].match) > lag_entries_max:
-            return WaitStep(f"replica {voter}, which is to stay, to catch up: {lag} entries behind")
+            return WaitStep(f"replica {voter}, which is to stay, to catch up: {lag} entries behind", voter)
     if raft.id in outgoing:
         return TransferLeaderStep()
     return ReconfigureStep(ConfigurationChange(remove=outgoing), "the new configuration to be committed")

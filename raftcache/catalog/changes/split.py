@@ -112,7 +112,7 @@ def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
     if is_started(child):
         return WaitStep("the copy of its records")
     if silent := sorted(peer for peer, progress in raft.progress.items() if peer != raft.id and not progress.match):
-        return WaitStep(f"replica {silent[0]} to start")
+        return WaitStep(f"replica {silent[0]} to start", silent[0])
     return UpdateMetadataStep(partial(_with_voters, child=child), "the cluster metadata to list its voters")
 
 

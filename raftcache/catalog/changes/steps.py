@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.ids import NO_REPLICA, ReplicaId
 from raftcache.raft.configuration import ConfigurationChange
 
 
@@ -16,6 +17,8 @@ class WaitStep:
     """A step of a membership change in which the leader does nothing, because it must wait for `waits_for`."""
 
     waits_for: str
+    replica: ReplicaId = NO_REPLICA
+    """The replica that holds the change up, if it is a single one."""
 
 
 @dataclass(slots=True, frozen=True)

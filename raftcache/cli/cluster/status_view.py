@@ -207,9 +207,10 @@ def _shards_table(
 
 
 def needs_attention(shard: admin_pb2.Shard) -> bool:
-    """Returns whether a shard has no leader, is changing its members, or has a replica that does not respond."""
+    """Returns whether a shard has no leader, is changing its members, or has a replica on which it cannot rely."""
+    weakened = shard.failure_tolerance < (len(shard.replicas) - 1) // 2
     unknown = any(replica.role == "unknown" for replica in shard.replicas)
-    return not shard.leader or bool(shard.change) or unknown
+    return not shard.leader or bool(shard.change) or unknown or weakened
 
 
 def _tolerance_text(tolerance: int) -> str:

@@ -27,6 +27,7 @@ from raftcache.controller.balancer.convert import (
     build_cluster_view,
     last_resorts,
     reported_space,
+    snapshot_failures,
 )
 from raftcache.controller.balancer.load_reports import LOAD_REPORT, LoadReport
 from raftcache.controller.balancer.planner import Decisions, plan
@@ -67,7 +68,9 @@ class ReceiverInfo:
     """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
     failing_voters: dict[ShardId, set[NodeId]] = field(default_factory=dict)
-    """For each shard, the nodes whose voters its leader reported as silent or without a usable state."""
+    """For each shard, the nodes whose voters its leader reported as not in sync."""
+    snapshot_failures: dict[ShardId, str] = field(default_factory=dict)
+    """For each shard whose snapshots fail, a message that says on which node and why."""
 
 
 @dataclass(slots=True)
@@ -174,7 +177,9 @@ class Balancer:
             for shard in view.shards
             if 0 < len(shard.live_voters) < len(shard.voters)
         }
-        self.receivers = ReceiverInfo(last_resorts(stats), blocked, reported_space(stats), failing)
+        self.receivers = ReceiverInfo(
+            last_resorts(stats), blocked, reported_space(stats), failing, snapshot_failures(stats)
+        )
         self._busy = any(shard.moving is not None for shard in view.shards)
         is_splitting = self.splits.run_round(metadata, view, passed_ms, is_balanced=self._is_balanced)
         view = replace(view, is_splitting=is_splitting)

@@ -65,6 +65,12 @@ def reported_space(stats: ClusterStats) -> SpaceUsage:
     )
 
 
+def snapshot_failures(stats: ClusterStats) -> dict[ShardId, str]:
+    """Returns a message for each shard whose snapshot a responding node cannot make or receive."""
+    reports = [each.report for each in stats.nodes.values() if each.report is not None and not each.silent_rounds]
+    return {shard: message for report in reports for shard, message in report.snapshot_failures.items()}
+
+
 def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[ShardId, dict[NodeId, str]]:
     """Returns `{shard: {node: reason}}` for the nodes that are up, but to which the shard's leader cannot copy a
     replica.

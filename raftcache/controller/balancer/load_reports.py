@@ -18,6 +18,7 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
+from raftcache.shard.state.snapshots import SnapshotTransfers
 
 STOPPED_EVERY_TICKS = 10
 """How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
@@ -38,7 +39,7 @@ class ShardLoad(NamedTuple):
     requests: int
     """The number of requests that the leader's replica has received so far."""
     live_voters: list[NodeId]
-    """The nodes whose voters respond to the leader and have a state, with the leader's own node first."""
+    """The nodes whose voters are in sync, with the leader's own node first."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -69,6 +70,8 @@ class LoadReport:
     """The node's replicas that have stopped or cannot be opened, each with the time for which that has lasted."""
     cpu_percent: int = 0
     """The CPU time that the process has used lately, in per cent of one core."""
+    snapshot_failures: dict[ShardId, str] = field(default_factory=dict)
+    """A message for each shard whose snapshot the node cannot make or receive."""
 
 
 LOAD_REPORT = Rpc(60, None, LoadReport, timeout_ms=2000)
@@ -88,6 +91,7 @@ class LoadReporter:
         leader_transfers: LeaderTransfers,
         latency: LogLatency,
         space: SpaceGuard,
+        snapshots: SnapshotTransfers,
     ) -> None:
         self._env = env
         self._registry = registry
@@ -95,6 +99,7 @@ class LoadReporter:
         self._leader_transfers = leader_transfers
         self._latency = latency
         self._space = space
+        self._snapshots = snapshots
         self._idle_ns = self._lost_ns = 0
         self._stopped_ms: dict[ReplicaId, int] = {}
         self.cpu_percent = 0
@@ -152,6 +157,7 @@ class LoadReporter:
             unreachable=[node for node in others if not network.connected(node) or network.drops_connections(node)],
             stopped_ms=self._stopped_ms,
             cpu_percent=self.cpu_percent,
+            snapshot_failures=self._snapshots.failures(),
         )
 
     def _shard_load(self, replica: Replica) -> ShardLoad:

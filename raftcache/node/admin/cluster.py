@@ -453,7 +453,7 @@ def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: Repli
 def _tolerance(listed: ShardInfo, change: ReplicaChange) -> FailureTolerance:
     """Returns how many more voters of the shard may fail before and after `change`, by the shard's current status."""
     voters = tuple(sorted(r.replica for r in listed.replicas if r.votes))
-    live = {r.replica for r in listed.replicas if r.role != "unknown"}
+    live = {r.replica for r in listed.replicas if r.replicates}
     return tolerance_of(Configuration(voters=voters), change, live)
 
 

@@ -7,16 +7,18 @@ Rules of this file:
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import combinations
 from typing import Final
 
 from raftcache.catalog.changes.membership import failure_tolerance
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.settings import settings_as_text
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, Term
 from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.status import NodeStatus, ReplicaStatus
+from raftcache.raft.progress import FollowerHealth, replicates
 
 STEP_SHARDS: Final = 100
 """The number of shards whose status is computed in one event-loop iteration. That takes a few milliseconds."""
@@ -44,7 +46,7 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
     info.auth_enabled = metadata.auth.enabled
     info.jobs = metadata.open_jobs()
     for listed in metadata.shards.values():
-        info.shards.append(_shard_info(listed, reports))
+        info.shards.append(_shard_info(listed, statuses, reports))
         if len(info.shards) % STEP_SHARDS == 0:
             yield
     leaders = Counter([shard.leader_node for shard in info.shards])
@@ -95,7 +97,7 @@ def _node_info(entry: NodeMetadata, status: NodeStatus | None) -> NodeInfo:
     return info
 
 
-def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
+def _shard_info(shard: ShardMetadata, statuses: NodeStatuses, reports: ReplicaStatuses) -> ShardInfo:
     """Returns the status of a shard by its leader's report, or by that of its most up-to-date replica if it has no leader."""
     own = [reports[placed.replica] for placed in shard.replicas if placed.replica in reports]
     leader = max((each for each in own if each.as_leader), key=lambda each: each.term, default=None)
@@ -105,12 +107,8 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
     voters = set(best.voters) if best and best.voters else {placed.replica for placed in shard.voters()}
     # Thesis §4.3: while the configuration is joint, each half needs its majority.
     outgoing = set(best.voters_outgoing if best else ())
-    behind = leading.needs_snapshot if leading else []
-    up = {each.replica for each in own if not each.stopped and each.replica not in behind}
-    # A replica without its log or its state votes, but cannot lead.
-    able = {replica for replica in up if reports[replica].can_lead}
-    # One that is verifying its state will be able to. It is no spare, but with it the shard is not lost.
-    verifying = {replica for replica in up if reports[replica].verifying}
+    unreliable = leading.unreliable if leading else {}
+    running = {each.replica for each in own if not each.stopped}
     info = ShardInfo(
         shard=shard.shard,
         ranges=[(lo, hi) for lo, hi in shard.ranges],
@@ -119,10 +117,7 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
         term=best.term if best else Term(0),
         commit_index=best.commit_index if best else Index(0),
         applied_index=best.applied_index if best else Index(0),
-        failure_tolerance=min(
-            min(failure_tolerance(half, up), max(len(half & able), bool(half & verifying)) - 1)
-            for half in (voters, outgoing or voters)
-        ),
+        failure_tolerance=0,
         state_bytes=best.state_bytes if best else 0,
         keys=best.keys if best else -1,
         closed=isinstance(shard.change, ClosedShard),
@@ -142,9 +137,59 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
                 role=report.role if report else "unknown",
                 match_index=match or Index(0),
                 lag_entries=max(0, leader.last_index - match) if leader and match is not None else -1,
+                replicates=placed.replica in running
+                and replicates(unreliable.get(placed.replica, FollowerHealth.IN_SYNC)),
             )
         )
+    _mark_broken_links(info, statuses)
+    halves = [voters, outgoing] if outgoing else [voters]
+    info.failure_tolerance = min(_tolerance(half, info.replicas, statuses, reports) for half in halves)
     return info
+
+
+def _mark_broken_links(shard: ShardInfo, statuses: NodeStatuses) -> None:
+    """Fills in `ReplicaInfo.unreachable` for the shard's voters."""
+    voters = [
+        (each, peers)
+        for each in shard.replicas
+        if each.votes and each.node in statuses and (peers := statuses[each.node].unreachable_peers) is not None
+    ]
+    for voter, peers in voters:
+        voter.unreachable = [other.replica for other, _ in voters if other.node in peers]
+
+
+def _tolerance(
+    voters: set[ReplicaId], replicas: list[ReplicaInfo], statuses: NodeStatuses, reports: ReplicaStatuses
+) -> int:
+    """Returns how many of the `voters` may fail, whichever they are, so that one of the rest can still lead and commit.
+    It is negative if none can now.
+    """
+    up = {each.replica: each for each in replicas if each.replicates and each.replica in voters}
+    # A replica without its log or its state votes, but cannot lead. One that is verifying its state will be able to:
+    # it is no spare, but with it the shard is not lost.
+    able = sum(reports[replica].can_lead for replica in up) or any(reports[replica].verifying for replica in up)
+    most = min(failure_tolerance(voters, set(up)), able - 1)
+    # A failover cannot rely on a replica that waits for its state, or whose log would refuse the next entry.
+    sound = {
+        replica for replica, each in up.items() if not (reports[replica].state_lost or statuses[each.node].log_blocked)
+    }
+    reached_by = {
+        candidate: {
+            each for each in sound if each not in up[candidate].unreachable and candidate not in up[each].unreachable
+        }
+        for candidate in sound
+        if reports[candidate].can_lead
+    }
+
+    def survives(failed: tuple[ReplicaId, ...]) -> bool:
+        return any(
+            candidate not in failed and failure_tolerance(voters, reached.difference(failed)) >= 0
+            for candidate, reached in reached_by.items()
+        )
+
+    while most > 0 and not all(map(survives, combinations(voters, most))):
+        most -= 1
+    return most
 
 
 def _membership(placed: ReplicaMetadata, shard: ShardMetadata, report: ReplicaStatus | None) -> str:

@@ -4,12 +4,12 @@ status reports.
 The times come from `telemetry.problem_times` on each node.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
 from raftcache.catalog.backup_status import BackupStatus
-from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec
+from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec, format_nodes
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
 from raftcache.config.quantities import format_duration
@@ -19,6 +19,7 @@ from raftcache.node.admin.failure_domains import label_findings, replica_count_f
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
+from raftcache.raft.progress import FollowerHealth
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
 from raftcache.shard.settings import MIB, MS
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
@@ -31,6 +32,12 @@ ReplicaStatuses = dict[ReplicaId, ReplicaStatus]
 
 BUSY_CPU_PERCENT: Final = 80
 """The CPU use, in per cent of one core, from which a node counts as near its limit. Its event loop has one thread."""
+_BEHIND: Final = {
+    FollowerHealth.STATE_LOST: "is behind and waits for a snapshot",
+    FollowerHealth.NEEDS_SNAPSHOT: "is behind and waits for a snapshot",
+    FollowerHealth.LAGGING: "is behind and does not keep up with the writes",
+    FollowerHealth.SILENT: "does not respond to its leader",
+}
 
 
 def find_problems(
@@ -48,6 +55,7 @@ def find_problems(
             found.extend(_shard_findings(metadata, shard, statuses, reports))
     for node, status in statuses.items():
         found.extend(_node_findings(node, metadata.display_name(node), status))
+    found.extend(_link_findings(metadata, info))
     found.extend(_slow_disk_findings(metadata, statuses))
     found.extend(_pinned_findings(metadata, info, statuses, reports))
     found.extend(_job_findings(metadata, statuses))
@@ -155,6 +163,20 @@ def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Find
         yield Finding("replica_stopped", text, node, shard, _earliest_onset([status], f"replica_stopped/{shard}"))
 
 
+def _link_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:
+    """Yields a problem for each node that cannot connect to running nodes with which it shares a shard."""
+    broken: defaultdict[NodeId, set[NodeId]] = defaultdict(set)
+    for shard in info.shards:
+        for voter in shard.replicas:
+            if voter.unreachable:
+                broken[voter.node].update(each.node for each in shard.replicas if each.replica in voter.unreachable)
+    for node, others in broken.items():
+        text = (
+            f"node {metadata.display_name(node)} cannot connect to {format_nodes(tuple(others), metadata.short_name)}"
+        )
+        yield Finding("link_down", text, node)
+
+
 def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
     """Yields a problem for each node whose log writes hang, or are so much slower than the best other node's that it
     gives up its leaderships.
@@ -175,7 +197,7 @@ def _shard_findings(
     inconsistent.
     """
     number = shard.shard
-    snapshot = "it waits for a snapshot"
+    snapshot = "it waits for a snapshot" + _snapshot_failures(shard, statuses)
     if shard.leader == NO_REPLICA and (why := _why_no_state_is_usable(metadata, shard, reports)):
         snapshot = "no replica can send it a snapshot"
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}")
@@ -208,7 +230,7 @@ def _shard_findings(
                 text = f"replica {replica.replica} of shard {number} {state}: {why}"
                 yield Finding(code, text, replica.node, number, since_ms)
     if shard.leader in reports and (leader := reports[shard.leader].as_leader):
-        yield from _leader_findings(shard, leader, statuses, reports)
+        yield from _leader_findings(metadata, shard, leader, statuses, reports)
 
 
 def _why_no_state_is_usable(metadata: ClusterMetadata, shard: ShardInfo, reports: ReplicaStatuses) -> str:
@@ -233,7 +255,7 @@ def _why_no_state_is_usable(metadata: ClusterMetadata, shard: ShardInfo, reports
 
 
 def _leader_findings(
-    shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatuses, reports: ReplicaStatuses
+    metadata: ClusterMetadata, shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatuses, reports: ReplicaStatuses
 ) -> Iterator[Finding]:
     """Yields the problems of a shard that only its leader knows: refused writes, and wrong, diverged or lagging members."""
     number = shard.shard
@@ -252,11 +274,19 @@ def _leader_findings(
         )
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"replicas_differ/{number}")
         yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
-    for behind in leader.needs_snapshot:
-        if behind in reports and reports[behind].state_lost:
-            continue  # It has reported that itself.
-        text = f"replica {behind} of shard {number} is behind and waits for a snapshot: it cannot lead yet"
-        yield Finding("replica_behind", text, shard=number)
+    for replica in shard.replicas:
+        report, health = reports.get(replica.replica), leader.unreliable.get(replica.replica, FollowerHealth.IN_SYNC)
+        # A replica that is down, stopped or without its state has a finding of its own.
+        if health in _BEHIND and replica.votes and report and not (report.stopped or report.state_lost):
+            subject = f"replica {replica.replica} of shard {number} on node {metadata.short_name(replica.node)}"
+            text = f"{subject} {_BEHIND[health]}{_snapshot_failures(shard, statuses)}"
+            yield Finding("replica_behind", text, replica.node, number)
+
+
+def _snapshot_failures(shard: ShardInfo, statuses: NodeStatuses) -> str:
+    """Returns why the shard's snapshots fail, as clauses to append to a finding, or ""."""
+    failures = [each.snapshot_failures.get(shard.shard) for each in _statuses_of_shard_nodes(shard, statuses)]
+    return "".join([f"; {failure}" for failure in failures if failure])
 
 
 def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[NodeStatus]:
@@ -320,7 +350,9 @@ def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator
     stalled = {job_id for status in statuses.values() for job_id in status.stalled_jobs}
     for job in metadata.open_jobs():
         if job.id in stalled:
-            text = f"job {job.id} ({job.what}) makes no progress"
+            text = f"job {job.id} ({job.what}) makes no progress" + (
+                f": it waits for {job.note}" if job.note and job.state is not JobState.CANCELLING else ""
+            )
             yield Finding("job_stalled", text, since_ms=job.progressed_ms or job.submitted_ms)
     for listed in metadata.nodes.values():
         if listed.state is NodeState.DRAINED:

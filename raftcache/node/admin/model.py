@@ -31,6 +31,10 @@ class ReplicaInfo:
     """The number of entries by which the replica's log is behind the leader's, or -1 if that is unknown."""
     votes: bool = False
     """Whether the replica is a voter in the current Raft configuration, even if it is being removed."""
+    replicates: bool = False
+    """Whether the replica runs and, unless the shard has no leader, acknowledges new entries."""
+    unreachable: list[ReplicaId] = field(default_factory=list)
+    """The shard's other voters to which this voter cannot connect, although their nodes run."""
 
 
 @dataclass(slots=True)

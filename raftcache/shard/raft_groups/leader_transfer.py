@@ -199,7 +199,7 @@ class LeaderTransfers:
             if to != replica.replica_id and not replica.raft.is_transfer_candidate(to):
                 raise PreconditionFailed(
                     f"the replica of shard {shard} on node {metadata.display_name(target)} is down, "
-                    "is verifying its state, or waits for a snapshot"
+                    "lags, is verifying its state, or waits for a snapshot"
                 )
         to = self.transfer(replica, to, reason="an operator asked")
         if to == NO_REPLICA:

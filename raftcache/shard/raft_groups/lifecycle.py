@@ -174,13 +174,13 @@ class ReplicaLifecycle:
         return not votes and listed is not None and self._registry.node in listed.receiving_nodes()
 
     def catching_up(self) -> list[ShardId]:
-        """Returns the shards whose voter on this node follows a leader, and has not caught up with one since it was
-        opened.
+        """Returns the shards whose voter on this node follows a leader, and needs a snapshot or has not caught up since
+        it was opened. One that merely lags is left out, or an overload would take nodes out of service.
         """
         return [
             replica.shard
             for replica in self._registry.replicas.values()
-            if replica.staleness.caught_up_ns is None
+            if (replica.staleness.caught_up_ns is None or replica.raft.behind_compaction)
             and replica.raft.leader not in (NO_REPLICA, replica.replica_id)
             and replica.replica_id in replica.raft.configuration.voters
             and self._registry.is_needed(replica.shard)

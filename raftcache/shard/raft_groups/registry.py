@@ -13,12 +13,13 @@ Rules of this file:
 from collections.abc import Callable, Sequence
 
 from raftcache.catalog.changes.split import listed_split
-from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata
 from raftcache.catalog.patch import changed_keys
 from raftcache.catalog.shard_change import Split
 from raftcache.errors import NotLeader, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
+from raftcache.raft.progress import replicates
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import FIND_LEADER
@@ -282,7 +283,7 @@ class ReplicaRegistry:
 
     def under_replicated_shards(self) -> list[ShardId]:
         """Returns the shards, out of all in the cluster, of which this node can reach fewer voters than the cluster's
-        replica count.
+        replica count. In the shards that it leads, only the voters that acknowledge new entries count.
         """
         if self.removed:
             return []
@@ -293,8 +294,17 @@ class ReplicaRegistry:
             for shard in metadata.shards.values()
             # Nothing depends on a shard without slots.
             if (shard.ranges or shard.shard == CATALOG_SHARD)
-            and len([each for each in shard.voters() if each.node in reached]) < metadata.settings.replicas
+            and self._count_voters(shard, reached) < metadata.settings.replicas
         ]
+
+    def _count_voters(self, shard: ShardMetadata, reached: set[NodeId]) -> int:
+        """Returns how many voters of the shard are on the `reached` nodes, and not known to be behind."""
+        voters = [each.replica for each in shard.voters() if each.node in reached]
+        replica = self._by_shard.get(shard.shard)
+        if replica is None or not replica.is_leader:
+            return len(voters)
+        raft = replica.raft
+        return len([each for each in voters if each not in raft.progress or replicates(raft.health_of(each))])
 
     # --- Leaders ------------------------------------------------------------------------------------------------------
 

@@ -191,7 +191,8 @@ class Reconciler:
         """
         match step:
             case WaitStep():
-                pass
+                if step.replica != NO_REPLICA:
+                    return f"{step.waits_for} (on {self._registry.node_name_of(step.replica)})"
             case ReconfigureStep():
                 replica.raft.propose_configuration(step.change)
                 self._ready_queue.add(replica)

@@ -78,6 +78,8 @@ class SnapshotTransfers:
         """The copy of its checkpoint that each replica here has made, or is making, for its followers."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint could not be copied does not try again."""
+        self._failures: dict[ShardId, tuple[str, type[RaftCacheError], int]] = {}
+        """For each shard whose last snapshot has failed here: a message, the kind of error, and its latest tick."""
         self._closed = False
         self.sent = 0
         self.received = 0
@@ -87,11 +89,26 @@ class SnapshotTransfers:
         outgoing = self._outgoing.get(replica.replica_id)
         return [] if outgoing is None else [outgoing.index]
 
+    def failures(self) -> dict[ShardId, str]:
+        """Returns a message for each shard whose snapshot this node has lately been unable to make or to receive."""
+        return {shard: message for shard, (message, _, _) in self._failures.items()}
+
+    def _note_failure(self, shard: ShardId, action: str, error: RaftCacheError) -> None:
+        """Records a failure for `failures`. A repeated one keeps its message, which jobs store in the metadata."""
+        message = f"node {self._registry.node_entry.name} cannot {action} a snapshot of shard {shard}: {error.message}"
+        if (known := self._failures.get(shard)) is not None and known[1] is type(error):
+            message = known[0]
+        self._failures[shard] = message, type(error), self._env.timers.now
+
     def drop_unused(self) -> None:
-        """Deletes the copies of checkpoints that no follower has asked for in the last `KEEP_TICKS`."""
+        """Deletes the copies of checkpoints that no follower has asked for in the last `KEEP_TICKS`, and forgets
+        the failures from before then.
+        """
+        oldest_tick = self._env.timers.now - KEEP_TICKS
+        self._failures = {shard: failure for shard, failure in self._failures.items() if failure[2] > oldest_tick}
         self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
         for outgoing in list(self._outgoing.values()):
-            if not outgoing.receivers and self._env.timers.now - outgoing.used_tick >= KEEP_TICKS:
+            if not outgoing.receivers and outgoing.used_tick <= oldest_tick:
                 self._drop(outgoing)
 
     def close(self) -> None:
@@ -161,11 +178,13 @@ class SnapshotTransfers:
         replica = outgoing.replica
         if isinstance(result, SnapshotFile):
             outgoing.file = result
+            self._failures.pop(replica.shard, None)
             for message in list(outgoing.receivers.values()):
                 self._transfer(outgoing, result, message)
             return
         self._drop(outgoing)
         self._not_before[replica.replica_id] = self._env.timers.now + RETRY_TICKS
+        self._note_failure(replica.shard, "make", result)
         self._observer.event("snapshot_unreadable", shard=replica.shard, error=result.message)
         current = self._registry.replicas.get(replica.replica_id) is replica
         if isinstance(result, SyncFailed) or (current and isinstance(result, Corruption)):
@@ -252,9 +271,12 @@ class SnapshotTransfers:
             raise RaftCacheError(
                 f"snapshot {message.meta.index} of term {message.term} is old: this replica is at {replica.raft.commit}"
             )
-        return IncomingSnapshot(
-            self, replica, message, replica.state.begin_incoming(message.meta, size=size, digest=digest)
-        )
+        try:
+            file = replica.state.begin_incoming(message.meta, size=size, digest=digest)
+        except RaftCacheError as error:
+            self._note_failure(shard, "receive", error)
+            raise
+        return IncomingSnapshot(self, replica, message, file)
 
     def _on_received(
         self,
@@ -270,8 +292,10 @@ class SnapshotTransfers:
             if isinstance(result, SyncFailed):
                 self._lifecycle.on_error(replica, result)
             self._observer.event("snapshot_refused", shard=replica.shard, index=message.meta.index, error=str(result))
+            self._note_failure(replica.shard, "receive", result)
             done(False)
             return
+        self._failures.pop(replica.shard, None)
         raft = replica.raft
         if self._registry.is_running(replica):
             self.received += 1
@@ -299,7 +323,11 @@ class IncomingSnapshot:
         """Writes the next chunk of the snapshot. Raises: `RaftCacheError` if that fails; the transport then aborts the
         transfer.
         """
-        self._incoming.add(chunk)
+        try:
+            self._incoming.add(chunk)
+        except RaftCacheError as error:
+            self._owner._note_failure(self._replica.shard, "receive", error)
+            raise
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
         """Returns whether the transfer should pause because too many received bytes of the snapshot are not on disk

@@ -171,7 +171,7 @@ def test_build_that_trusts_a_queued_removal_is_caught() -> None:
 def test_a_shard_without_a_majority_waits() -> None:
     """A job waits, with a note, while its shard has no majority, and then moves the dead replica first."""
     metadata = step(submit(cluster(), DecommissionSpec((A, B))), B, C)
-    assert ([], "a majority of shard 0 to respond") == (receivers(metadata), metadata.jobs[1].note)
+    assert ([], "a majority of shard 0 to respond (down: n2, n3)") == (receivers(metadata), metadata.jobs[1].note)
     assert [] == carried_out(step(metadata, B)).shards_on((B,))
 
 

@@ -163,7 +163,7 @@ def test_child_gets_voters_only_when_all_its_replicas_have_responded() -> None:
     child, leader = step(submit(cluster())).shards[ShardId(2)], Solo()
     leader.lead()
     leader.acknowledge(2)
-    assert WaitStep("replica 3 to start") == new_shard_step(child, leader.raft)
+    assert WaitStep("replica 3 to start", 3) == new_shard_step(child, leader.raft)
     leader.acknowledge(3)
     assert isinstance(new_shard_step(child, leader.raft), UpdateMetadataStep)
 

@@ -85,7 +85,7 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
         each.crash()
         each.name, each.labels = name, {"host": host}
         each.start()
-    fresh[0].server.siblings = tuple(each.address for each in fresh[1:])
+    fresh[0].server.siblings = {each.name: each.address for each in fresh[1:]}
     run("node", "label", "n5", "--host", "")
     run("node", "label", "n4", "--host", "h")
     run("cluster", "set", "jobs.moves-max", "0")

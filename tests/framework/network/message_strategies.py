@@ -65,7 +65,9 @@ MESSAGES: dict[type, st.SearchStrategy[Message]] = {
     AppendEntriesReply: st.builds(
         AppendEntriesReply, **header, index=indexes, rejected=st.booleans(), hint_index=indexes, hint_term=terms
     ),
-    Heartbeat: st.builds(Heartbeat, **header, commit=indexes, read_position=u64, caught_up=st.booleans()),
+    Heartbeat: st.builds(
+        Heartbeat, **header, commit=indexes, read_position=u64, caught_up=st.booleans(), needs_snapshot=st.booleans()
+    ),
     HeartbeatReply: st.builds(HeartbeatReply, **header, read_position=u64, state_unverified=st.booleans()),
     RequestVote: st.builds(
         RequestVote, **header, last_index=indexes, last_term=terms, pre=st.booleans(), transfer=st.booleans()

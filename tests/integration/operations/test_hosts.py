@@ -177,6 +177,7 @@ def test_a_single_node_becomes_several(tmp_path: Path, grpc_server: str) -> None
         host.settings |= {"node.processes": 2, "grpc.server": grpc_server}
         host.start()
         wait_serving(host, 1)
+        assert any("n1.2, waiting to join" in notice for notice in hosts.info().notices)
         command("node", "join", host.peer_address, *target)
         wait_serving(host, 2)
         assert {("n1.1", "n1"), ("n1.2", "n1")} == {(node.name, node.host) for node in hosts.info().nodes}

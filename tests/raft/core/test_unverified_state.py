@@ -6,6 +6,7 @@ from raftcache.catalog.changes.membership import learner_lag
 from raftcache.errors import Unavailable
 from raftcache.ids import NO_REPLICA, ReplicaId
 from raftcache.raft.messages import AppendEntriesReply, Message, RaftRole, SnapshotRequest, TimeoutNow, VoteReply
+from raftcache.raft.progress import FollowerHealth
 from tests.framework.raft.cluster import Cluster
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import TIMEOUT, Solo, append, ask_vote, heartbeat, of
@@ -71,10 +72,10 @@ def test_leader_passes_it_over_until_it_is_verified() -> None:
     cluster = with_verifying_follower()
     leader = cluster[1].raft
     cluster.tick()
-    assert (False, False, False) == (
+    assert (False, False, FollowerHealth.VERIFYING) == (
         leader.is_transfer_candidate(VERIFYING),
         leader.may_quiesce(0),
-        leader.needs_snapshot(VERIFYING),
+        leader.health_of(VERIFYING),
     )
     cluster[VERIFYING].crash()
     cluster[VERIFYING].restart()

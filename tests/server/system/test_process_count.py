@@ -32,7 +32,7 @@ def test_nodes_get_their_own_paths_and_ports_and_a_share_of_the_limits(tmp_path:
         second.node.data_dir,
         second.listen.advertised_client,
     )
-    assert [["h:9021"], []] == [hosted.sibling_peer_addresses() for hosted in hosted_nodes(host)]
+    assert [["h:9021"], []] == [list(hosted.siblings().values()) for hosted in hosted_nodes(host)]
     assert 32 * GIB == second.limits.memory_bytes_max
     assert 512 * MIB == second.storage.log_bytes_max == second.storage.disk_free_bytes_min
     assert host == load(environ=as_environment(host))
