@@ -40,7 +40,7 @@ from raftcache.node.status import ProcessFindings
 from raftcache.server.access_control import AccessControl
 from raftcache.server.http.console.key_reader import KeyReader
 from raftcache.server.http.console.load import WINDOW_SECONDS, LoadRecorder
-from raftcache.server.http.readiness import readiness_checks
+from raftcache.server.http.readiness import is_serving, readiness_checks
 from raftcache.server.http.server import AdminHttpServer, HttpApplication
 from raftcache.server.http.supervisor_socket import inherited_socket
 from raftcache.server.listeners import ListenerGroup, build_listeners
@@ -500,13 +500,10 @@ class NodeProcess:
     async def _serve_until_stopped(self, node: Node, health: HealthService, shared: ListenerGroup) -> None:
         """Keeps the gRPC health status, and the listeners on the ports that this machine's nodes share, up to date
         until the node is told to stop.
-
-        The services count as serving in any cluster: with one shard down, requests for the others still work. Readiness
-        is stricter, as in /readyz.
         """
         while not self._stopping.is_set():
-            ready = all(check.ok for check in readiness_checks(node, draining=self._draining))
-            health.set(serving=node.engine is not None, ready=ready)
+            checks = readiness_checks(node, draining=self._draining)
+            health.set(serving=is_serving(checks), ready=all(check.ok for check in checks))
             await self._update_shared_listeners(node, shared)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_SECONDS):

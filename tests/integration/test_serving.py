@@ -181,7 +181,7 @@ def test_node_without_quorum_is_alive_and_not_ready(cluster: Cluster) -> None:
     assert 200 == survivor.http("/livez")[0]
     wait_until(lambda: NOT_SERVING == health(cluster, survivor, "readiness"), "gRPC's readiness to follow")
     assert SERVING == health(cluster, survivor, "liveness")
-    assert SERVING == health(cluster, survivor), "requests for other shards would still pass through here"
+    wait_until(lambda: NOT_SERVING == health(cluster, survivor), "the standard health check to fail")
     # A request waits for a leader until the node's leader timeout, and then gets a definite error.
     with pytest.raises(grpc.RpcError) as refused:
         cluster.kv(survivor).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60)

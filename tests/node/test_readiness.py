@@ -1,11 +1,12 @@
-"""Readiness of nodes whose disks or memories are full."""
+"""Readiness and the standard health check of nodes that are full, cut off or removed."""
 
 import pytest
 
+from raftcache.catalog.jobs import DecommissionSpec
 from raftcache.errors import StorageFull
-from raftcache.server.http.readiness import readiness_checks
+from raftcache.server.http.readiness import is_serving, readiness_checks
 from raftcache.statemachine.operations import Delete
-from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer, join
 
 
 def unmet(node: InProcessNode) -> list[str]:
@@ -43,3 +44,31 @@ def test_a_full_node_among_others_serves_every_request() -> None:
     nodes.lead()
     assert nodes.put(full, b"k").result.succeeded
     assert nodes.ask(full, Delete(b"k")).result.succeeded
+
+
+def serves(node: InProcessNode) -> bool:
+    return is_serving(readiness_checks(node.server, draining=False))
+
+
+@pytest.mark.parametrize("has_replicas", [True, False], ids=["the leader", "a node without replicas"])
+def test_only_the_node_that_is_cut_off_stops_serving(has_replicas: bool) -> None:
+    """A node fails the health check while it is cut off, and the others pass it throughout the election."""
+    nodes = InProcessCluster(3)
+    join(nodes, nodes.add(), nodes.lead())
+    alone = nodes.lead() if has_replicas else nodes[4]
+    nodes.isolate(alone)
+    for _ in range(30):
+        nodes.tick()
+        assert all(serves(node) for node in nodes if node is not alone)
+    assert not serves(alone)
+    nodes.heal()
+    assert serves(alone)
+
+
+def test_a_decommissioned_node_stops_serving() -> None:
+    """A node that has left the cluster fails the health check although it still reaches the others."""
+    nodes = InProcessCluster(3)
+    join(nodes, nodes.add(), nodes.lead())
+    administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
+    assert serves(nodes[3])
+    nodes.until(lambda: not serves(nodes[3]), "the node to learn of its removal")

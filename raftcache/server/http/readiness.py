@@ -32,9 +32,16 @@ def readiness_report(checks: list[ReadinessCheck], *, reasons: bool, verbose: bo
     return 200 if ok else 503, "\n".join(lines) + "\n"
 
 
+def is_serving(checks: list[ReadinessCheck]) -> bool:
+    """Returns whether a node with these checks passes the standard gRPC health check. That asks for less than readiness,
+    because a node forwards the requests that its own replicas cannot serve.
+    """
+    return all(check.ok for check in checks if check.name in ("cluster", "draining", "peers"))
+
+
 def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
-    """Returns the readiness checks of a node. It is ready when it belongs to a cluster and is not draining, and every
-    local replica works, has a state, knows a leader and has caught up.
+    """Returns the readiness checks of a node. It is ready when it belongs to a cluster, is neither draining nor cut
+    off, and every local replica works, has a state, knows a leader and has caught up.
     """
     engine, outside = node.engine, node.not_member_reason()
     found = [
@@ -43,6 +50,8 @@ def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
     ]
     if engine is None:
         return found
+    cut_off = engine.registry.is_cut_off()
+    found.append(ReadinessCheck("peers", not cut_off, "cut off from the other nodes" if cut_off else ""))
     stopped = [f"shard {shard}: {redact_keys(reason)}" for shard, reason in engine.lifecycle.not_serving()]
     leaderless = ", ".join(map(str, engine.lifecycle.leaderless()))
     found.append(ReadinessCheck("replicas", not stopped, "; ".join(stopped)))

@@ -281,6 +281,17 @@ class ReplicaRegistry:
                 lost.append(shard.shard)
         return lost
 
+    def is_cut_off(self) -> bool:
+        """Returns whether clients should use another node: this one reaches the quorum of no shard with slots, or it
+        misses that of some and reaches only a minority of the nodes. An election does not make it true.
+        """
+        shards, nodes = self.metadata.shards, self.metadata.nodes
+        lost = len([shard for shard in self.shards_without_quorum() if shards[shard].ranges])
+        if not lost:
+            return False
+        reached = len([node for node in nodes if node == self.node or self._network.connected(node)])
+        return 2 * reached < len(nodes) or lost == len(self.metadata.owners())
+
     def under_replicated_shards(self) -> list[ShardId]:
         """Returns the shards, out of all in the cluster, of which this node can reach fewer voters than the cluster's
         replica count. In the shards that it leads, only the voters that acknowledge new entries count.
