@@ -1,4 +1,4 @@
-"""Runs one seed from start to verdict: the safety phase, the liveness phase, and the final checks."""
+"""Runs one seed from start to verdict: the safety phase, the liveness phase, the final checks, and the tolerance phase."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from raftcache.shard.settings import MS
 from tests.simulation.checkers.convergence import miscounted, not_converged, run_until
 from tests.simulation.checkers.history import violations
 from tests.simulation.checkers.liveness import heal_a_majority
+from tests.simulation.checkers.tolerance import check_tolerance
 from tests.simulation.faults.inject import inject
 from tests.simulation.faults.plan import Plan
 from tests.simulation.workloads.client_cache.readers import READER
@@ -188,6 +189,8 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
             world.fail(kind, f"{found[0]} ({len(found)} in all)")
     actors.check_features()
     world.checker.compare()
+    if world.plan.lasting_fault and not world.problems:
+        check_tolerance(world)
 
 
 def _hope(world: World, actors: _Actors) -> None:

@@ -44,6 +44,7 @@ from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
+from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.raft import configuration, core, log_repair
@@ -63,6 +64,7 @@ from raftcache.raft.messages import (
     Ready,
     RequestVote,
 )
+from raftcache.raft.progress import Progress, ProgressState
 from raftcache.raft.quorum import joint_index, majority_of
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.cache.eviction import Evictor
@@ -1195,6 +1197,17 @@ def pages_orphaned(patch: Patches) -> None:
 
 
 # --- Healing and balance ----------------------------------------------------------------------------------------------
+
+
+@_bug("a follower counts unless a snapshot is on its way to it", "release 0.4.0", "cannot receive snapshots")
+def stuck_follower_counted(patch: Patches) -> None:
+    patch.set(Raft, "_needs_snapshot", lambda self, progress: progress.state is ProgressState.SNAPSHOT)
+    patch.set(Progress, "measure_lag", lambda self, commit: None)
+
+
+@_bug("voters count although they cannot reach each other", "release 0.4.0", "cut")
+def broken_link_ignored(patch: Patches) -> None:
+    patch.set(cluster_status, "_mark_broken_links", lambda shard, statuses: None)
 
 
 @_bug("a new replica takes a voter's place before it has any data", "thesis §4.2.1", "slow learner")

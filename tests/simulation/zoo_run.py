@@ -21,10 +21,12 @@ from itertools import count
 from tests.framework.raft.vote_floor_model import Violation, explore
 from tests.simulation.faults.plan import (
     CACHE_SCENARIOS,
+    LASTING_FAULTS,
     TARGETED_PLANS,
     caching,
     checkpointing,
     draw_plan,
+    impaired,
     reading_at_followers,
     splitting,
     targeted,
@@ -42,6 +44,7 @@ SPECIAL_PLANS = (
     {"followers": reading_at_followers, "checkpoints": checkpointing}
     | {"hash": lambda seed: plan_with(seed, "hash")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
+    | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}
     | {"splits": splitting}
     | {f"caches {name}": lambda seed, name=name: caching(seed, name) for name in CACHE_SCENARIOS}
     | {"caches splits": lambda seed: with_caches(splitting(seed))}

@@ -12,4 +12,5 @@
 - `history`: what clients saw is linearizable.
 - `liveness`: every shard commits again once a majority has healed.
 - `convergence`: all replicas become equal once all faults have ended.
+- `tolerance`: any one node can be killed if the status says so.
 """

@@ -13,6 +13,7 @@ and their logs together continue it.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -52,14 +53,7 @@ def heal_a_majority(world: World) -> int:
             if node.server is not None:
                 node.end("left out", "kill", 1)
     world.heal(core)
-    probes = [Probe(world, shard) for shard in world.splits.owners()]
-    for probe in probes:
-        probe.send()
-
-    def waiting() -> list[int]:
-        shards = [world.shard_of(probe.key) for probe in probes if not probe.answered]
-        return shards if _catalog_committed(world) else [CATALOG_SHARD, *shards]
-
+    waiting = start_probes(world)
     took = run_until(world, lambda: not waiting(), bound_ms=BOUND_MS)
     if took < 0 and not world.problems and (refill_ms := _refill_ms(world)):
         more = run_until(world, lambda: not waiting(), bound_ms=refill_ms)
@@ -77,6 +71,19 @@ def heal_a_majority(world: World) -> int:
         else:
             world.checker.count("shards that needed the state of an absent node")
     return took
+
+
+def start_probes(world: World) -> Callable[[], list[int]]:
+    """Starts a write to every shard, and returns a function that lists the shards that have yet to commit."""
+    probes = [Probe(world, shard) for shard in world.splits.owners()]
+    for probe in probes:
+        probe.send()
+
+    def waiting() -> list[int]:
+        shards = [world.shard_of(probe.key) for probe in probes if not probe.answered]
+        return shards if _catalog_committed(world) else [CATALOG_SHARD, *shards]
+
+    return waiting
 
 
 def _refill_ms(world: World) -> int:

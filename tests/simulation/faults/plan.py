@@ -84,6 +84,19 @@ SPLIT_STEPS = (
 )
 """The steps of a split at which a fault may hit, as `SplitChecker` reports them."""
 HOUR_MS = 3_600_000
+LASTING_FAULTS = (
+    "none",
+    "cannot send snapshots",
+    "cannot receive snapshots",
+    "hanging disk",
+    "full disk",
+    "cut",
+    "cut one way",
+)
+"""The faults under which `checkers.tolerance` tests the failure tolerance that the status reports."""
+LASTING_SHARE = 0.5
+FIRST_LASTING_SEED = 1_798_569_000
+"""The lowest seed that may draw a lasting fault. Tests name lower seeds, and those stay short."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +255,8 @@ class Plan:
     """Whether the balancer runs, and an operator submits jobs; see `workloads.jobs`."""
     changes_replica_count: bool = False
     """Whether that operator also changes the replica count; see `workloads.replica_count`."""
+    lasting_fault: str = ""
+    """One of `LASTING_FAULTS`, or "" for a run without the tolerance phase."""
     zones: int = 1
     moves_max: int = 8
     task_ms_max: int = 0
@@ -374,6 +389,9 @@ def draw_plan(
     plan = with_splits(plan) if splits or drawn else plan
     may_lose_writes = seed >= FIRST_LOST_WRITE_SEED and (plan.flips_node or plan.budget == "minority")
     plan = with_lost_writes(plan) if may_lose_writes and random.Random(f"loses {seed}").random() < 0.6 else plan
+    draw = random.Random(f"lasting {seed}")
+    if seed >= FIRST_LASTING_SEED and draw.random() < LASTING_SHARE:
+        plan = _with_lasting_fault(plan, draw.choice(LASTING_FAULTS))
     return with_caches(plan) if caches else plan
 
 
@@ -394,6 +412,19 @@ def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, plann
     plan = _with_varied_states(plan) if seed >= FIRST_VARIED_STATE_SEED else plan
     return (
         with_quiescing(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
+    )
+
+
+def _with_lasting_fault(plan: Plan, fault: str) -> Plan:
+    # Without a trailing log, a follower needs a snapshot once it has missed a single entry.
+    settings = replace(plan.settings, trailing_log_bytes=0) if fault.endswith("snapshots") else plan.settings
+    return replace(plan, lasting_fault=fault, settings=settings)
+
+
+def impaired(seed: int, fault: str) -> Plan:
+    """Returns a plan with little else than the tolerance phase, under this one of the `LASTING_FAULTS`."""
+    return _with_lasting_fault(
+        replace(targeted(seed, "snapshots"), faults=(), clients=0, counters=0, safety_ms=0), fault
     )
 
 

@@ -139,6 +139,8 @@ class SimulatedNode:
         self.random = random.Random(f"node {world.seed} {node}")
         self.paused_until = 0
         self.disk_slow_until = 0
+        self.free_bytes = 1 << 40
+        """The free disk space that the node measures, whatever the capacity of `disk`."""
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
         """How the process ends when `Crashed` is raised, and for how long it then stays down."""
         self.armed, self.armed_skip = "", 0
@@ -204,7 +206,7 @@ class SimulatedNode:
             open_state=lambda replica, shard: self._state_store(data.replica_directory(replica), scheduler),
             cpu_ns=lambda: 0,
             memory_free=lambda: 1 << 40,
-            disk_free=lambda: 1 << 40,
+            disk_free=lambda: self.free_bytes,
             fatal=self.fatal,
             observer=observer,
         )

@@ -1,0 +1,31 @@
+"""The simulator's tolerance phase: a node is killed whenever the status says that one may fail."""
+
+import pytest
+
+from tests.simulation.faults.plan import FIRST_LASTING_SEED, LASTING_FAULTS, draw_plan, impaired
+from tests.simulation.run import run
+from tests.simulation.zoo import BUGS, broken
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", LASTING_FAULTS)
+def test_status_claims_a_tolerance_only_without_a_fault(fault: str) -> None:
+    """Each lasting fault costs three nodes their tolerance, and without one they survive the kill."""
+    verdict = run(1, impaired(1, fault))
+    assert [] == verdict.problems
+    assert f"{'tolerance tested' if fault == 'none' else 'no tolerance claimed'}: {fault}" in verdict.tally
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("name", ["stuck_follower_counted", "broken_link_ignored"])
+def test_a_false_tolerance_is_caught(name: str) -> None:
+    """The kill stops a shard of a build that counts voters on which it cannot rely."""
+    with broken(name):
+        problems = (each for seed in range(20) for each in run(seed, impaired(seed, BUGS[name].habitat)).problems)
+        assert "failure tolerance" == next(problems).kind
+
+
+def test_fresh_seeds_draw_every_lasting_fault() -> None:
+    """Ordinary random runs include the tolerance phase."""
+    assert {"", *LASTING_FAULTS} == {draw_plan(FIRST_LASTING_SEED + each).lasting_fault for each in range(100)}
