@@ -9,6 +9,7 @@
 - `counter`: each increment counts exactly once.
 - `sets`: added elements stay.
 - `collections`: Redis queues lose nothing, and Redis hashes are linearizable.
+- `admin`: flushes, drops, conversions, backups and access control do what they promise.
 - `bank`: transfers keep the total.
 - `sessions`: a retried write takes effect once.
 - `stale`: stale reads return past states and never go back.

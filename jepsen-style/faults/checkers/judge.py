@@ -3,6 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
 
+from faults.checkers.admin.access import check_access
+from faults.checkers.admin.databases import COMMANDS, check_database
 from faults.checkers.bank import check_bank
 from faults.checkers.client_cache import check_cache_use
 from faults.checkers.collections.hashes import check_hashes
@@ -40,6 +42,8 @@ CHECKS: dict[ObjectType, Callable[..., Verdict]] = {
 def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdict]:
     """Returns the verdict of each checker that applies to the history. `combine` reduces them to one."""
     verdicts = [check_form(history)]
+    if any(op.op in (*COMMANDS, "guest_read") for op in history):
+        return [*verdicts, check_database(history), check_access(history)]
     if any(op.ok and op.index is not None for op in history):
         verdicts.append(check_index_order(history))
     if any(op.op == "write_cached" for op in history):
