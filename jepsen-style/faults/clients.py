@@ -29,6 +29,7 @@ from redis.exceptions import OutOfMemoryError, RedisError, TryAgainError, WatchE
 from faults.checkers.collections.queues import CONNECTION, OWN_NODE
 from faults.history import Json, Op, Status
 from faults.scenarios.exchange import Exchange
+from faults.system.users import ADMIN, PASSWORD, metadata_of, redis_url
 from raftcache.admin.v1 import admin_pb2_grpc
 from raftcache.client.transport.grpcio_pool import failure_from_call
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
@@ -131,13 +132,17 @@ class Outcome:
 class Client:
     """A client that runs one operation at a time, without retries, and records each in the history."""
 
-    def __init__(self, recorder: Recorder, random: Random, gateways: Callable[[], list[Gateway]]) -> None:
+    def __init__(
+        self, recorder: Recorder, random: Random, gateways: Callable[[], list[Gateway]], user: str = ""
+    ) -> None:
         self.recorder = recorder
         self.random = random
         self.number = recorder.new_client()
         self.memory: dict[str, Any] = {}
         """For the workload: what this client knows from earlier answers."""
         self._gateways = gateways
+        self._user = user
+        self._metadata = metadata_of(user)
         self._home = random.randrange(1_000)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._redis: dict[tuple[str, int], Redis] = {}
@@ -152,18 +157,21 @@ class Client:
         result_of: Callable[[Any], Json],
         *,
         status_of: Callable[[Any], Status] = lambda response: "ok",
+        user: str | None = None,
     ) -> Outcome:
         """Calls the gRPC `method` once through a gateway, and records the operation.
 
-        `result_of` and `status_of` translate the response into the result and the status of the history.
+        `result_of` and `status_of` translate the response into the result and the status of the history. `user`
+        replaces the client's own for this call.
         """
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
         gateway, stub = reached
+        metadata = self._metadata if user is None else metadata_of(user)
         start_ns = time.monotonic_ns()
         try:
-            response = await getattr(stub, method)(request, timeout=self.random.choice(CALL_SECONDS))
+            response = await getattr(stub, method)(request, timeout=self.random.choice(CALL_SECONDS), metadata=metadata)
         except grpc.aio.AioRpcError as error:
             failure = failure_from_call(gateway.name, error)
             status: Status = "fail" if failure.definite else "info"
@@ -188,17 +196,15 @@ class Client:
             return Outcome(None, "nobody was reached")
         gateway = reached[0]
         if (gateway.name, database) not in self._redis:
-            url, protocol = f"redis://{gateway.redis_address}/{database}", self.random.choice((2, 3))
+            url = redis_url(self._user, address=gateway.redis_address, database=database)
             self._redis[gateway.name, database] = Redis.from_url(
-                url, protocol=protocol, retry=Retry(NoBackoff(), 0), socket_timeout=REDIS_SECONDS
+                url, protocol=self.random.choice((2, 3)), retry=Retry(NoBackoff(), 0), socket_timeout=REDIS_SECONDS
             )
         start_ns = time.monotonic_ns()
         try:
             result = await commands(self._redis[gateway.name, database])
         except RedisError as error:
-            # redis-py also raises `WatchError` for a connection that broke during EXEC.
-            aborted = isinstance(error, WatchError) and "changed" in str(error)
-            status: Status = "fail" if aborted or isinstance(error, (TryAgainError, OutOfMemoryError)) else "info"
+            status = status_of_redis_error(error)
             reason = "UNCERTAIN" if "UNCERTAIN" in str(error) else type(error).__name__
             self._record(invocation, gateway, start_ns, status, reason=reason)
             return Outcome(status, reason)
@@ -211,10 +217,10 @@ class Client:
         if reached is None:
             return Outcome(None, "nobody was reached")
         gateway, before = reached[0], self._processes()
-        process, (host, _, port) = (gateway.name, gateway.process), gateway.redis_address.rpartition(":")
+        process = gateway.name, gateway.process
         idle = self._streams.pop(process, None)
         try:
-            reader, writer = idle or await asyncio.open_connection(host, port)
+            reader, writer = idle or await self._connect_redis(gateway)
         except OSError:
             return Outcome(None, "nobody was reached")
         if reader.at_eof() or writer.is_closing():
@@ -240,6 +246,19 @@ class Client:
             writer.close()
         return Outcome(op.status, reason, exchange if exchange.is_conclusive else None, op.result)
 
+    async def _connect_redis(self, gateway: Gateway) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Opens a connection to a Redis port, and signs in. Raises: `OSError`."""
+        host, _, port = gateway.redis_address.rpartition(":")
+        reader, writer = await asyncio.open_connection(host, port)
+        if not self._user:
+            return reader, writer
+        with contextlib.suppress(OSError, RuntimeError):  # uvloop raises the latter if the connection has ended.
+            writer.write(f"AUTH {self._user} {PASSWORD}\r\n".encode())
+            if await asyncio.wait_for(reader.readline(), REDIS_SECONDS) == b"+OK\r\n":
+                return reader, writer
+        writer.close()
+        raise ConnectionError("AUTH has failed")
+
     async def listen(
         self, invocation: Invocation, method: str, request: Any, result_of: Callable[[Any], Json]
     ) -> Outcome:
@@ -252,7 +271,9 @@ class Client:
         gateway, stub = reached
         start_ns, results = time.monotonic_ns(), []
         with contextlib.suppress(grpc.aio.AioRpcError):
-            async for response in getattr(stub, method)([request], timeout=self.random.choice(CALL_SECONDS)):
+            async for response in getattr(stub, method)(
+                [request], timeout=self.random.choice(CALL_SECONDS), metadata=self._metadata
+            ):
                 if (result := result_of(response)) is not None:
                     results.append(result)  # noqa: PERF401 - what came before the error counts
         status: Status = "ok" if results else "fail"
@@ -309,7 +330,9 @@ class Client:
         if reached is None:
             return None
         try:
-            return await getattr(reached[1], method)(request, timeout=self.random.choice(CALL_SECONDS))
+            return await getattr(reached[1], method)(
+                request, timeout=self.random.choice(CALL_SECONDS), metadata=self._metadata
+            )
         except grpc.aio.AioRpcError:
             return None
 
@@ -319,8 +342,11 @@ class Client:
         if reached is None:
             return Outcome(None, "nobody was reached")
         stub = admin_pb2_grpc.AdminServiceStub(self._channels[reached[0].address])
+        metadata = metadata_of(self._user and ADMIN)
         try:
-            return Outcome("ok", response=await getattr(stub, method)(request, timeout=max(CALL_SECONDS)))
+            return Outcome(
+                "ok", response=await getattr(stub, method)(request, timeout=max(CALL_SECONDS), metadata=metadata)
+            )
         except grpc.aio.AioRpcError as error:
             return Outcome("info", failure_from_call(reached[0].name, error).reason)
 
@@ -393,6 +419,13 @@ class Client:
         return await self.attempt(invocation, "Increment", request, lambda response: int(response.value))
 
 
+def status_of_redis_error(error: RedisError) -> Status:
+    """Returns `fail` if the error says that the command had no effect, and otherwise `info`."""
+    # redis-py also raises `WatchError` for a connection that broke during EXEC.
+    aborted = isinstance(error, WatchError) and "changed" in str(error)
+    return "fail" if aborted or isinstance(error, (TryAgainError, OutOfMemoryError)) else "info"
+
+
 # --- Values and stamps ------------------------------------------------------------------------------------------------
 
 
@@ -422,7 +455,7 @@ def encode(value: Json) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
 
 
-def decode(value: bytes) -> Json:
+def decode(value: bytes | str) -> Json:
     found: Json = json.loads(value)
     return found
 

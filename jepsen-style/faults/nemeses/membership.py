@@ -130,7 +130,7 @@ async def transfer_storm(context: NemesisContext) -> AsyncIterator[str]:
             if node.up:
                 try:
                     request = admin_pb2.TransferLeaderRequest(shard=shard)
-                    await cluster.admin(node).TransferLeader(request, timeout=2.0)
+                    await cluster.call(node, "TransferLeader", request, 2.0)
                     context.counts["transfers"] += 1
                 except grpc.RpcError:
                     pass

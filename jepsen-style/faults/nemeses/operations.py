@@ -111,7 +111,7 @@ async def _rolling_restart(context: NemesisContext, *words: str, upgraded: bool 
     context.counts["rolling restarts"] += 1
 
 
-async def _amid_faults(context: NemesisContext, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
+async def _amid_faults(context: NemesisContext, work: Coroutine[None, None, object], nodes: list[Node]) -> None:
     """Runs `work` while random faults hit `nodes`. There are at most three, so that the work can finish."""
     try:
         async with asyncio.TaskGroup() as tasks:

@@ -1,6 +1,7 @@
 """The system under test: node processes, their disks, and the links between them.
 
 - `cluster`: the nodes as one cluster, and the admin calls of the harness.
+- `users`: the credentials of a run with access control.
 - `processes`: starts, kills, pauses and controls the process of one node.
 - `launch`: the entry point of a node process, which installs the hooks for faults.
 - `failpoints`: named steps at which a node can be made to crash.

@@ -5,19 +5,25 @@ The harness bypasses the proxies and dials the client ports directly, so partiti
 
 import asyncio
 import contextlib
+import os
 import sys
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import grpc.aio
+from redis.asyncio import Redis
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
 
 from faults.system.disks import VOLUMES
 from faults.system.network import Network
 from faults.system.processes import POLL_SECONDS, Node
-from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
+from faults.system.users import ADMIN, PASSWORD, ROLES, environment_of, metadata_of, redis_url
+from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc, auth_pb2, auth_pb2_grpc
+from raftcache.v1 import kv_pb2_grpc
 
 REPLICAS = 3
 """The number of replicas of each shard."""
@@ -30,6 +36,7 @@ OPERATION_SECONDS = 120.0
 FAST_BALANCER = {"heal.after": "3s", "balance.after": "2s"}
 """Cluster settings that make the balancer act within seconds. By default, it waits longer than a run lasts."""
 REFUSALS = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.INVALID_ARGUMENT)
+STUBS = (admin_pb2_grpc.AdminServiceStub, auth_pb2_grpc.AuthServiceStub, kv_pb2_grpc.KvServiceStub)
 CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_reconnect_backoff_ms", 300),
@@ -63,6 +70,7 @@ class Cluster:
         self.volume = volume
         """The kind of disk that the nodes use: a key of `disks.VOLUMES`, or "" for an ordinary directory."""
         self.bug = bug
+        self.has_access_control = False
         self.network = Network(random, tasks)
         self.nodes: list[Node] = []
         """The current members of the cluster."""
@@ -98,9 +106,22 @@ class Cluster:
         for node in self.nodes:
             await node.wait_ready()
         request = admin_pb2.InitRequest(peer_addresses=[node.peer_address for node in self.nodes], shards=self.shards)
-        await self.admin(self.nodes[0]).Init(request, timeout=60)
+        await self.call(self.nodes[0], "Init", request, 60.0)
         await self.wait_serving()
         await self.set("split", "off")  # Only a nemesis changes the number of shards.
+
+    async def enable_access_control(self) -> None:
+        """Adds the users of `ROLES`, and waits until every node makes clients sign in."""
+        for name, role in ROLES.items():
+            request = auth_pb2.AddUserRequest(name=name, roles=[role], password=PASSWORD.encode())
+            await self.call_admin("AddUser", request, f"the user {name}")
+        self.has_access_control = True
+        for node in self.nodes:
+            await self.call_admin("EnableAuth", auth_pb2.EnableAuthRequest(), "access control", nodes=[node])
+
+    def user(self, name: str) -> str:
+        """Returns `name` if access control is on, and otherwise the empty name."""
+        return name if self.has_access_control else ""
 
     async def start_all(self) -> None:
         """Resumes or restarts every member, and waits until all listen."""
@@ -138,18 +159,30 @@ class Cluster:
     def node(self, name: str) -> Node:
         return next(node for node in self.nodes if node.name == name)
 
-    def admin(self, node: Node) -> "admin_pb2_grpc.AdminServiceAsyncStub":
+    async def call(self, node: Node, method: str, request: Any, seconds: float) -> Any:
+        """Calls a gRPC method of one of `STUBS` once, as the administrator. Raises: `grpc.RpcError`."""
         if node.name not in self._channels:
             self._channels[node.name] = grpc.aio.insecure_channel(node.address, CHANNEL_OPTIONS)
-        stub: Any = admin_pb2_grpc.AdminServiceStub(self._channels[node.name])
-        return stub  # type: ignore[no-any-return]
+        stubs = (stub(self._channels[node.name]) for stub in STUBS)
+        send = next(getattr(stub, method) for stub in stubs if hasattr(stub, method))
+        return await send(request, timeout=seconds, metadata=metadata_of(self.user(ADMIN)))
+
+    async def call_redis(self, node: Node, database: int, *command: str | bytes | int) -> object:
+        """Sends a Redis command once, as the administrator, and returns its reply. Raises: `RedisError`."""
+        url = redis_url(self.user(ADMIN), address=f"127.0.0.1:{node.redis_port}", database=database)
+        redis: Any = Redis.from_url(url, retry=Retry(NoBackoff(), 0), socket_timeout=ADMIN_SECONDS)
+        async with redis:
+            return await redis.execute_command(*command)
 
     async def info(self) -> admin_pb2.GetClusterResponse:
         """The cluster as the first node that responds sees it. Raises: `ClusterUnavailable`."""
         for node in self.nodes:
             if node.up:
                 try:
-                    return await self.admin(node).GetCluster(admin_pb2.GetClusterRequest(), timeout=2.0)
+                    return cast(
+                        "admin_pb2.GetClusterResponse",
+                        await self.call(node, "GetCluster", admin_pb2.GetClusterRequest(), 2.0),
+                    )
                 except grpc.RpcError:
                     continue
         raise ClusterUnavailable("no node returns the status of the cluster")
@@ -173,6 +206,25 @@ class Cluster:
             if is_meant and each.leader_node in names:
                 return next((node for node in self.nodes if node.name == names[each.leader_node]), None)
         return None
+
+    async def pinned_slot(self, namespace: str, nodes: Sequence[Node] = ()) -> int | None:
+        """Returns the slot of a namespace, or None if it is sharded or missing. Raises: `TimeoutError`."""
+        listed = await self.call_admin("ListNamespaces", admin_pb2.ListNamespacesRequest(), "the listing", nodes=nodes)
+        return {each.name: each.pinned_slot for each in listed.namespaces if each.HasField("pinned_slot")}.get(
+            namespace
+        )
+
+    async def shard_of(self, database: int) -> tuple[admin_pb2.Shard, Node, list[Node]]:
+        """Returns the shard of a pinned Redis database, its leader and its followers. Raises: `TimeoutError`."""
+        slot = await self.pinned_slot(f"redis-{database}")
+
+        def is_meant(shard: admin_pb2.Shard) -> bool:
+            return bool(shard.leader_node) and any(slot in range(each.lo, each.hi) for each in shard.ranges)
+
+        info = await self.until(lambda info: any(map(is_meant, info.shards)), f"a leader of database {database}")
+        shard, nodes = next(filter(is_meant, info.shards)), {each.node: self.node(each.name) for each in info.nodes}
+        followers = [nodes[each.node] for each in shard.replicas if each.node != shard.leader_node]
+        return shard, nodes[shard.leader_node], followers
 
     async def wait_serving(self, *, lag_max: int = 0) -> None:
         """Waits until no shard is being split, every shard has a leader, and every replica is at most `lag_max` entries behind it.
@@ -248,19 +300,21 @@ class Cluster:
         shards = (await self.info()).shards
         return [each.shard for each in shards if any(replica.node == node_id for replica in each.replicas)]
 
-    async def call_admin(self, call: str, request: Any, what: str, *, may_refuse: bool = False) -> Any:
-        """Retries an admin RPC on all running nodes until one accepts it, and returns the response. With `may_refuse`,
+    async def call_admin(
+        self, call: str, request: Any, what: str, *, may_refuse: bool = False, nodes: Sequence[Node] = ()
+    ) -> Any:
+        """Retries an admin RPC on `nodes`, or on all, until one accepts it, and returns the response. With `may_refuse`,
         it returns None if the cluster's state does not allow the request. Raises: `TimeoutError`.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CHANGE_SECONDS
         said = "nobody was asked"
         while loop.time() < deadline:
-            for node in self.nodes:
+            for node in nodes or self.nodes:
                 if not node.up:
                     continue
                 try:
-                    return await getattr(self.admin(node), call)(request, timeout=ADMIN_SECONDS)
+                    return await self.call(node, call, request, ADMIN_SECONDS)
                 except grpc.aio.AioRpcError as error:
                     if may_refuse and error.code() in REFUSALS:
                         return None
@@ -354,8 +408,10 @@ class Cluster:
         await self.call_admin("ChangeNodes", request, what)
         await self.until(lambda info: all(each.node != node_id for each in info.nodes), what)
 
-    async def until(self, is_so: Callable[[admin_pb2.GetClusterResponse], bool], what: str) -> None:
-        """Polls the cluster's status until `is_so` accepts it. `what` names the condition. Raises: `TimeoutError`."""
+    async def until(
+        self, is_so: Callable[[admin_pb2.GetClusterResponse], bool], what: str
+    ) -> admin_pb2.GetClusterResponse:
+        """Returns the cluster's status once `is_so` accepts it. `what` names the condition. Raises: `TimeoutError`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + OPERATION_SECONDS
         said = ["no node responds"]
@@ -363,18 +419,21 @@ class Cluster:
             with contextlib.suppress(ClusterUnavailable):
                 info = await self.info()
                 if info.shards and is_so(info):
-                    return
+                    return info
                 said = [*info.problems, *info.notices, *(shard.change for shard in info.shards if shard.change)]
             await asyncio.sleep(0.3)
         raise TimeoutError(f"waited {OPERATION_SECONDS:.0f} s for {what}: {'; '.join(said)}")
 
-    async def command(self, *words: str) -> AsyncGenerator[str]:
-        """Runs `raftcache`, and yields its lines as they come. Raises: `RuntimeError` if it fails."""
-        target = f"--endpoints={','.join(node.address for node in self.nodes)}", f"--timeout={OPERATION_SECONDS}s"
+    async def command(
+        self, *words: str, nodes: Sequence[Node] = (), seconds: float = OPERATION_SECONDS
+    ) -> AsyncGenerator[str]:
+        """Runs `raftcache` against `nodes`, or all, and yields its lines as they come. Raises: `RuntimeError` if it fails."""
+        target = f"--endpoints={','.join(node.address for node in nodes or self.nodes)}", f"--timeout={seconds}s"
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "raftcache.cli", *words, *target),
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,
+            env=os.environ | environment_of(self.user(ADMIN)),
         )
         assert process.stderr is not None
         said = []

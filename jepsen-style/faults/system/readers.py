@@ -19,6 +19,7 @@ from faults.system.cluster import Cluster
 from faults.system.network import CLIENTS
 from faults.system.processes import PACKAGE_ROOT, PROJECT_ROOT
 from faults.system.proxy import Link
+from faults.system.users import APPLICATION, environment_of
 
 CACHE_BYTES = (10_000, 1_000_000)
 """The sizes from which each process draws that of its cache. The first holds 14 copies, and so evicts all the time."""
@@ -58,7 +59,9 @@ class CachingReader:
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
-                env=os.environ | {"PYTHONPATH": f"{PACKAGE_ROOT}{os.pathsep}{PROJECT_ROOT}"},
+                env=os.environ
+                | environment_of(self._cluster.user(APPLICATION))
+                | {"PYTHONPATH": f"{PACKAGE_ROOT}{os.pathsep}{PROJECT_ROOT}"},
             )
         assert process.stdin is not None
         assert process.stdout is not None
