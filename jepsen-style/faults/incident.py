@@ -25,8 +25,11 @@ from faults.system.damage import (
     SMALL,
     STATE,
     DamageSite,
+    Records,
     contents,
     damage,
+    put_back,
+    records,
 )
 from faults.system.processes import Node, wait_until
 
@@ -112,6 +115,19 @@ class Incident:
         self.places += places
         self._damaged_incarnation = self.victim.starts if self.victim.running else 0
         self._context.counts["damaged places"] += len(places)
+
+    def records_with(self, part: bytes) -> Records:
+        """Returns the records in the victim's files whose values contain `part`."""
+        with self._victim_paused():
+            return {place: value for place, value in records(self.victim.data).items() if part in value}
+
+    def lose_writes(self, earlier: Records) -> bool:
+        """Puts an earlier result of `records_with` back under the running victim. Returns whether anything changed."""
+        with self._victim_paused():
+            places = put_back(self.victim.data, earlier)
+        self.places += places
+        self._damaged_incarnation = self.victim.starts
+        return bool(places)
 
     async def damage_last_witness(self, ways: Sequence[str], parts: Sequence[str] = PARTS) -> None:
         """Kills the leader, and damages the victim while it is the only other node with the newest writes.

@@ -20,6 +20,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
+from typing import TypeAlias
+
+import lmdb
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 TAIL_PAGES = 2
@@ -51,6 +54,10 @@ PARTS = tuple(WEIGHTS)
 
 FLIP, CUT, ZERO, SWAP, OLD = "flipped bit", "truncation", "zeroed page", "swapped chunks", "old copy"
 WAYS = (FLIP, CUT, ZERO, SWAP, OLD)
+LOST = "lost write"
+
+Records: TypeAlias = dict[tuple[Path, bytes], bytes]
+"""The values of LMDB records, by file and key."""
 
 _PATTERNS = {
     MIDDLE: ("log/*.wal",),
@@ -120,6 +127,33 @@ def damage(
                 _overwrite(file, before, after)
                 places.append(DamageSite(part, way, file, hit.start, _at(after, hit)))
                 break
+    return places
+
+
+def records(data: Path) -> Records:
+    """Returns the records of the newest commit of each replica's database."""
+    found: Records = {}
+    for file in _files(data, RECORDS):
+        with (
+            contextlib.suppress(lmdb.Error),
+            lmdb.open(str(file.parent), readonly=True, lock=False) as database,
+            database.begin() as transaction,
+        ):
+            found |= {(file, bytes(key)): bytes(value) for key, value in transaction.cursor()}
+    return found
+
+
+def put_back(data: Path, earlier: Records) -> list[DamageSite]:
+    """Gives records their `earlier` values, as if the disk had lost the writes since, and returns those places. Their
+    checksums fit. A record whose size has changed is left alone.
+    """
+    places = []
+    for (file, key), value in records(data).items():
+        old = earlier.get((file, key), value)
+        if old != value and len(old) == len(value):
+            before = file.read_bytes()
+            _overwrite(file, before, before.replace(value, old))
+            places += [DamageSite(RECORDS, LOST, file, at.start(), old) for at in re.finditer(re.escape(value), before)]
     return places
 
 

@@ -119,15 +119,15 @@ class Loop:
     def _ballast(self) -> Path:
         return self.path / "ballast"
 
-    def fill(self) -> int:
-        """Fills all free space with one file, and returns its size in bytes."""
+    def fill(self, *, leaving: int = 0) -> int:
+        """Fills all free space but `leaving` bytes with one file, and returns its size in bytes."""
         free = os.statvfs(self.path)
-        size = free.f_bavail * free.f_frsize
+        size = free.f_bavail * free.f_frsize - leaving
         with self._ballast.open("wb") as ballast:
             with contextlib.suppress(OSError):
                 os.posix_fallocate(ballast.fileno(), 0, size)
             with contextlib.suppress(OSError):
-                for _ in range(64):  # what the estimate left
+                for _ in range(0 if leaving else 64):  # what the estimate left
                     ballast.write(b"\0" * 65536)
                     ballast.flush()
             return ballast.tell()
