@@ -4,9 +4,27 @@ from collections import Counter
 from dataclasses import dataclass, field
 from random import Random
 
+from faults.clients import Recorder
 from faults.system.cluster import Cluster
 from faults.system.network import Network
 from faults.system.processes import Node
+
+DATABASE = 2
+"""The Redis database of the workload `database`."""
+NAMESPACE = f"redis-{DATABASE}"
+
+
+@dataclass(slots=True)
+class DatabaseUse:
+    """What the clients of `DATABASE` and the nemeses that administer it tell each other."""
+
+    is_read_only: bool = False
+    """Whether writers must wait, as a conversion requires."""
+    writes_in_flight: int = 0
+    needs_new_keys: bool = False
+    """Whether the keys in use can no longer be judged, because the outcome of a conversion is unknown."""
+    guests: list[str] = field(default_factory=list)
+    """The users who were given the right to read it. Only the last one still has it."""
 
 
 @dataclass(slots=True)
@@ -18,6 +36,8 @@ class NemesisContext:
     """The random source of the nemeses. Clients and proxies have their own, so they do not change each other's
     draws.
     """
+    recorder: Recorder = field(default_factory=Recorder)
+    database: DatabaseUse = field(default_factory=DatabaseUse)
     counts: Counter[str] = field(default_factory=Counter)
     """Kills, partitions, power cuts, ...: what the report shows."""
     cut_off: list[dict[str, object]] = field(default_factory=list)

@@ -1,14 +1,16 @@
 """Many runs within a time budget: every nemesis once before any comes twice, the workloads in turn.
 
+All nemeses together take more than half an hour, so the runs of `OPENING` come early whatever the seed is.
 With one workload and one nemesis this is that run, again and again, with a new seed each time.
 """
 
+import itertools
 import json
 import shutil
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -29,6 +31,20 @@ FAULT_SECONDS = (10.0, 60.0)
 DISPLAY_SECONDS = 10.0
 """The time between two lines of progress if the output is not a terminal."""
 OK, VIOLATION, UNKNOWN = 0, 1, 2
+OPENING = (
+    ("", "kill-pause-partition", False),
+    ("database", "convert", False),
+    ("database", "flush", False),
+    ("database", "lost-write", True),
+    ("", "stuck-follower", False),
+    ("database", "backup", False),
+    ("database", CHAOS, False),
+    ("database", "drop", True),
+    ("database", "revoke", False),
+)
+"""The first, third, fifth run and so on, unless nemeses are chosen: the preferred workload, the nemesis, and whether
+shards are split.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +73,9 @@ def run_matrix(request: Request) -> int:
     if request.splits:
         unfit = [name for name, each in NEMESES.items() if not each.splits]
         skipped |= dict.fromkeys(unfit, "moves replicas by the ids of their shards: leave SPLITS=1 out")
+    for name, each in NEMESES.items():
+        if each.workload and each.workload not in (request.workloads or WORKLOADS):
+            skipped[name] = f"needs WORKLOAD={each.workload}"
     nemeses = [name for name in request.nemeses or [NONE, *NEMESES, CHAOS] if name not in skipped]
     for name in request.nemeses:
         if name in skipped:
@@ -65,30 +84,25 @@ def run_matrix(request: Request) -> int:
         print("nothing was run, so nothing has passed")
         return UNKNOWN
     seconds = min(max(request.minutes * 60 / len(nemeses) - OVERHEAD_SECONDS, FAULT_SECONDS[0]), FAULT_SECONDS[1])
-    random = Random(f"{request.seed}/matrix")
-    workloads = request.workloads or [*WORKLOADS]
-    queue: list[str] = []
+    runs = schedule(request, nemeses)
     request.folder.mkdir(parents=True, exist_ok=True)
     show = _display()
     tally = Tally()
     number = 0
     while not number or time.monotonic() + seconds / 2 < deadline:
-        if not queue:
-            queue = random.sample(nemeses, len(nemeses))
-        if number % len(workloads) == 0:
-            random.shuffle(workloads)
-        workload, nemesis = workloads[number % len(workloads)], queue.pop()
+        workload, nemesis, splits = next(runs)
         folder = request.folder / f"{number + 1:03}-{workload}-{nemesis}"
         plan = Plan(
             workload=workload,
             nemesis=nemesis,
             seed=request.seed + number,
-            seconds=seconds,
+            # Among all nemeses, the share of chaos would be too short for many faults to overlap.
+            seconds=FAULT_SECONDS[1] if nemesis == CHAOS and not request.nemeses else seconds,
             folder=folder,
             nodes=request.nodes,
             bug=request.bug,
             grpc_server=request.grpc_server,
-            splits=request.splits,
+            splits=splits or request.splits,
             skipped=skipped,
         )
         tally.add(plan, run(plan, show), show)
@@ -108,6 +122,26 @@ def run_matrix(request: Request) -> int:
     )
     print(f"everything is in {request.folder}; begin with index.html")
     return tally.status()
+
+
+def schedule(request: Request, nemeses: list[str]) -> Iterator[tuple[str, str, bool]]:
+    """Yields the runs without end, each in the form of `OPENING`."""
+    random = Random(f"{request.seed}/matrix")
+    workloads = request.workloads or [*WORKLOADS]
+
+    def shuffled(names: list[str]) -> Iterator[str]:
+        while True:
+            yield from random.sample(names, len(names))
+
+    opening = [] if request.nemeses else [each for each in OPENING if each[1] in nemeses]
+    rest = [name for name in nemeses if all(name != each[1] for each in opening)]
+    first = [("", name, False) for name in random.sample(rest, len(rest))]
+    for place, each in enumerate(opening):
+        first.insert(2 * place, each)
+    in_turn = shuffled(workloads)
+    for preferred, nemesis, splits in itertools.chain(first, (("", name, False) for name in shuffled(nemeses))):
+        workload = (nemesis in NEMESES and NEMESES[nemesis].workload) or preferred
+        yield workload if workload in workloads else next(in_turn), nemesis, splits
 
 
 class Tally:

@@ -5,7 +5,8 @@
 Rules of this file:
 - everything random comes from the seed, in streams of their own (clients, nemesis, network, settings); what a run does is
   still not a replay: processes and the kernel are not deterministic;
-- a run is ok only if the cluster came back, every key could be read, all replicas are equal, and every checker says ok;
+- a run is ok only if it had enough operations and faults, the cluster came back, every key could be read, all replicas
+  are equal, and every checker says ok;
 - all that a run leaves behind is in its folder.
 """
 
@@ -22,6 +23,7 @@ from typing import Any
 import uvloop
 
 from faults.checkers import Verdict, combine
+from faults.checkers.admin.access import check_access
 from faults.clients import Client, Gateway, Recorder
 from faults.context import NemesisContext
 from faults.history import Json, Op, write_history
@@ -33,6 +35,7 @@ from faults.system.cluster import REPLICAS, Cluster, ClusterUnavailable
 from faults.system.disks import DiskFailed
 from faults.system.network import REDIS_CLIENTS
 from faults.system.processes import CommandFailed
+from faults.system.users import APPLICATION
 from faults.workloads import WORKLOADS
 from faults.workloads.workload import Workload
 from raftcache.v1 import kv_pb2
@@ -55,6 +58,8 @@ REST_SECONDS = (0.3, 2.0)
 """The range of the pause between healing one fault and injecting the next."""
 ROUNDS_MAX = 6
 """How many times its planned duration a run may last, if the faults leave its workload too little to judge."""
+OPERATIONS_MIN = 100
+"""The fewest operations that must succeed from the first fault until the final reads. Most runs have thousands."""
 CATCH_UP_SECONDS = 30.0
 HISTORY, FACTS = "history.jsonl", "run.json"
 KILLED = -9
@@ -125,11 +130,13 @@ class Run:
         self.now: dict[str, str] = {}
         """The faults in force, by group: what the progress display shows."""
         self.workload: Workload = WORKLOADS[plan.workload](Random(f"{plan.seed}/workload"))
-        self.shards = Random(f"{plan.seed}/shards").choice([1, 2, 3])
+        self.shards = max(Random(f"{plan.seed}/shards").choice([1, 2, 3]), self.workload.shards_min)
+        self.access_control = Random(f"{plan.seed}/access").choice([True, False])
         self.read_leases = Random(f"{plan.seed}/leases").choice(["on", "off"])
         self.settings = settings_of(plan.seed)
         if plan.nemesis in NEMESES:
             self.settings |= NEMESES[plan.nemesis].settings
+            self.access_control |= NEMESES[plan.nemesis].access_control
         if plan.grpc_server:
             self.settings["grpc.server"] = plan.grpc_server
         self._progress = progress
@@ -154,7 +161,7 @@ class Run:
                 volume=self._volume(),
                 bug=plan.bug,
             )
-            self._context = NemesisContext(cluster, Random(f"{plan.seed}/nemesis"))
+            self._context = NemesisContext(cluster, Random(f"{plan.seed}/nemesis"), self.recorder)
             try:
                 if await self._started(cluster):
                     await self._run_load_and_faults()
@@ -172,6 +179,8 @@ class Run:
             if not any(link.pairs for link in cluster.network.between()) and len(cluster.nodes) > 1:
                 raise RuntimeError("the nodes reach each other past the proxies, so no fault of the network would act")
             await cluster.set("read-leases", self.read_leases)
+            if self.access_control:
+                await cluster.enable_access_control()
             # Nemeses that must run alone place replicas and leaders themselves.
             if nemesis is None or nemesis.chaos:
                 await cluster.speed_up_balancer()
@@ -188,7 +197,8 @@ class Run:
     # --- While it lasts -----------------------------------------------------------------------------------------------
 
     def _client(self, name: str) -> Client:
-        client = Client(self.recorder, Random(f"{self.plan.seed}/client/{name}"), self._gateways)
+        user = self._context.cluster.user(APPLICATION)
+        client = Client(self.recorder, Random(f"{self.plan.seed}/client/{name}"), self._gateways, user)
         self._clients.append(client)
         return client
 
@@ -208,44 +218,66 @@ class Run:
         ]
 
     async def _run_load_and_faults(self) -> None:
-        """Runs the clients and the nemeses for the plan's duration, and again if the workload has done too little."""
+        """Runs the clients and the nemeses for the plan's duration, and again if they have done too little."""
         plan, loop = self.plan, asyncio.get_running_loop()
         await self.workload.prepare(self._client("prepare"))
-        async with self.workload.background(self._context, self.recorder), asyncio.TaskGroup() as tasks:
+        async with self.workload.background(self._context), asyncio.TaskGroup() as tasks:
             for number in range(CLIENTS):
                 tasks.create_task(self._work(self._client(str(number))), name=f"client {number}")
             tasks.create_task(self._write_ballast(self._client("ballast")), name="ballast")
             for _ in range(ROUNDS_MAX):
                 until = loop.time() + plan.seconds
                 display = tasks.create_task(self._display(until), name="display")
-                async with asyncio.TaskGroup() as nemeses:
-                    for choices in self._choices():
-                        nemeses.create_task(self._inject_faults(choices, until), name="nemesis")
-                    await asyncio.sleep(plan.seconds)
+                await self._run_nemeses(until)
                 display.cancel()
-                if self._context.problems or self.workload.has_enough(self.recorder.ops):
+                coverage = check_coverage(plan.nemesis, self.recorder.ops, self.events, self._context.counts)
+                if self._context.problems or (coverage.ok and self.workload.has_enough(self.recorder.ops)):
                     break
+            self._verdicts.append(coverage)
             self._running = False
+
+    async def _run_nemeses(self, until: float) -> None:
+        """Runs the plan's nemeses, and their companions for as long as those take to finish."""
+        loop = asyncio.get_running_loop()
+
+        def is_late() -> bool:
+            return loop.time() >= until
+
+        async with asyncio.TaskGroup() as tasks:
+            main = [tasks.create_task(self._inject_faults(each, is_late), name="nemesis") for each in self._choices()]
+            main.append(tasks.create_task(asyncio.sleep(self.plan.seconds), name="duration"))
+            for each in self._companions():
+                faults = self._inject_faults([each], lambda: all(task.done() for task in main))
+                tasks.create_task(faults, name=each.name)
+
+    def _companions(self) -> list[Nemesis]:
+        """Returns the nemeses that run beside those of `_choices`: splits, and the commands of the workload."""
+        wanted = [each for each in NEMESES.values() if each.chaos and each.workload == self.plan.workload]
+        wanted += [NEMESES["split"]] if self.plan.splits else []
+        taken = {choices[0].group for choices in self._choices()}
+        return [each for each in wanted if each.group not in taken]
 
     def _choices(self) -> list[list[Nemesis]]:
         """Returns, for each nemesis task, the nemeses that it draws from. A chaos run has one task for each group."""
         plan = self.plan
         if plan.nemesis != CHAOS:
-            chosen = [] if plan.nemesis == NONE else [NEMESES[plan.nemesis]]
-            if plan.splits and not any(each.group == NEMESES["split"].group for each in chosen):
-                chosen.append(NEMESES["split"])
-            return [[each] for each in chosen]
+            return [] if plan.nemesis == NONE else [[NEMESES[plan.nemesis]]]
         groups: dict[str, list[Nemesis]] = {}
         for each in NEMESES.values():
-            if each.chaos and each.name not in plan.skipped and each.volume in ("", self._volume()):
+            if (
+                each.chaos
+                and not each.workload
+                and each.name not in plan.skipped
+                and each.volume in ("", self._volume())
+            ):
                 groups.setdefault(each.group, []).append(each)
         return [*groups.values()]
 
-    async def _inject_faults(self, choices: list[Nemesis], until: float) -> None:
-        context, loop = self._context, asyncio.get_running_loop()
+    async def _inject_faults(self, choices: list[Nemesis], is_over: Callable[[], bool]) -> None:
+        context = self._context
         while True:
             await asyncio.sleep(context.between(*REST_SECONDS))
-            if loop.time() >= until:
+            if is_over():
                 return
             nemesis = context.random.choice(choices)
             hold = context.between(*nemesis.hold)
@@ -319,6 +351,8 @@ class Run:
         for problem in context.problems:
             verdicts.append(Verdict("violation", "cluster", problem))
         verdicts.extend(self.workload.check(history))
+        if self.access_control:
+            verdicts.append(check_access(history))
         counts = {
             "operations": len(history),
             **{status: self.recorder.statuses[status] for status in ("ok", "fail", "info")},
@@ -342,6 +376,7 @@ class Run:
         write_facts(plan.folder / FACTS, facts)
         write_report(plan.folder, facts)
         if combine(verdicts).ok:
+            shutil.rmtree(plan.folder / "backups", ignore_errors=True)
             for log in logs:
                 shutil.rmtree(log.parent / "data", ignore_errors=True)
         return facts
@@ -356,6 +391,7 @@ class Run:
             "bug": plan.bug,
             **{name: str(value) for name, value in self.settings.items()},
             "read-leases": self.read_leases,
+            "access control": "on" if self.access_control else "off",
             "errors": dict(self.recorder.reasons.most_common()),
         }
 
@@ -380,6 +416,20 @@ class Run:
                 of_damage = damaged and (status > 0 or status in MAPPED_FILE_DEATHS)
                 if status not in (KILLED, 0) and not (disk_faults and status == FATAL) and not of_damage:
                     context.problems.append(f"a process of {node.name} ended with {status}")
+
+
+def check_coverage(
+    nemesis: str, history: Iterable[Op], faults: Collection[NemesisEvent], counts: Counter[str]
+) -> Verdict:
+    """Returns whether a run has done enough to prove something. If not, the verdict is unknown."""
+    if not faults and nemesis != NONE:
+        return Verdict("unknown", "coverage", "no fault was injected")
+    if nemesis in NEMESES and (missing := [name for name in NEMESES[nemesis].reaches if not counts[name]]):
+        return Verdict("unknown", "coverage", f"the run had no {' and no '.join(missing)}")
+    first_ns = min((each.start_ns for each in faults), default=0)
+    count = sum(op.ok and op.start_ns >= first_ns for op in history)
+    said = f"{count:,} operations succeeded from the first fault on, and {OPERATIONS_MIN} are needed"
+    return Verdict("ok" if count >= OPERATIONS_MIN else "unknown", "coverage", said)
 
 
 async def compare_replicas(cluster: Cluster) -> Verdict:

@@ -34,7 +34,8 @@ def test_every_nemesis_says_what_it_is_and_what_it_needs() -> None:
         assert nemesis.about, nemesis.name
         assert {*nemesis.needs} <= {*doctor.CAPABILITIES}, nemesis.name
         assert bool(nemesis.volume) <= bool(nemesis.needs), f"{nemesis.name}: a disk of its own needs root"
-        assert nemesis.group in ("process", "network", "time", "split")
+        assert nemesis.group in ("process", "network", "time", "split", "database")
+        assert nemesis.workload in ("", *WORKLOADS)
 
 
 def test_what_the_machine_lacks_is_skipped_with_the_reason() -> None:
@@ -79,6 +80,7 @@ def test_every_workload_has_its_name() -> None:
         "queue",
         "pop",
         "hash",
+        "database",
     } == {*WORKLOADS}
 
 

@@ -106,6 +106,14 @@ def test_jobs_finish_amid_faults(tmp_path: Path, nemesis: str, done: str) -> Non
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("nemesis", ["flush", "convert", "backup", "revoke", "lost-write"])
+def test_commands_on_a_database_lose_nothing_amid_faults(tmp_path: Path, nemesis: str) -> None:
+    """Every checker says ok, including the one that requires the nemesis to have reached its situation."""
+    facts = run(Plan("database", nemesis, SEED, SECONDS, tmp_path / "run"), lambda text: None)
+    assert "ok" == outcome(facts).kind, outcome(facts).reason
+
+
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize("bug", ["recall_not_awaited", "disconnect_frees_copies"])
 def test_stale_cache_hits_are_caught(tmp_path: Path, bug: str) -> None:

@@ -13,13 +13,17 @@
 - `membership`: nodes that join and leave, and leader transfers.
 - `splits`: shards that are split, also amid crashes, partitions and cancels.
 - `operations`: crashes and partitions during healing, decommissioning and upgrades.
+- `minority`: a kill, pause, partition or broken link that lasts as long as another nemesis needs it.
+- `databases`: flushes, drops, conversions, backups, revocations, lost disk writes, and followers that cannot catch up.
 """
 
 from faults.nemeses import (
     damage,
+    databases,
     disks,
     links,
     membership,
+    minority,
     nodes,
     operations,
     packets,
@@ -35,9 +39,11 @@ __all__ = [
     "NEMESES",
     "Nemesis",
     "damage",
+    "databases",
     "disks",
     "links",
     "membership",
+    "minority",
     "nodes",
     "operations",
     "packets",

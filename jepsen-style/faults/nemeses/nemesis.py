@@ -45,7 +45,13 @@ class Nemesis:
     settings: Mapping[str, object]
     """Node settings that override those that the seed draws."""
     group: str
-    """`process`, `network`, `time` or `split`. Two of one group never run at once: they would undo each other's work."""
+    """`process`, `network`, `time`, `split` or `database`. Two of one group never run at once: they would undo each other's work."""
+    workload: str
+    """The only workload with which it can run, or empty."""
+    access_control: bool
+    """Whether it needs access control. Otherwise the seed decides."""
+    reaches: tuple[str, ...]
+    """The names in `NemesisContext.counts` that show that its situation has occurred. A run without them is not ok."""
 
 
 _GROUPS = {
@@ -55,6 +61,10 @@ _GROUPS = {
     "disks": "process",
     "damage": "process",
     "shortage": "process",
+    "minority": "process",
+    "lost_write": "process",
+    "stuck_follower": "process",
+    "changes": "database",
     "timing": "time",
     "membership": "time",
     "splits": "split",
@@ -75,6 +85,9 @@ def nemesis(
     chaos: bool = True,
     splits: bool = True,
     settings: Mapping[str, object] | None = None,
+    workload: str = "",
+    access_control: bool = False,
+    reaches: tuple[str, ...] = (),
 ) -> Callable[[Fault], Fault]:
     """Returns a decorator that registers a fault function in `NEMESES`. The arguments become the fields of its
     `Nemesis`.
@@ -86,7 +99,20 @@ def nemesis(
         assert name not in NEMESES, name
         group = _GROUPS.get(fault.__module__.rpartition(".")[2], "network")
         NEMESES[name] = Nemesis(
-            name, about, inject, hold, needs, volume, nodes_min, chaos, splits, settings or {}, group
+            name,
+            about,
+            inject,
+            hold,
+            needs,
+            volume,
+            nodes_min,
+            chaos,
+            splits,
+            settings or {},
+            group,
+            workload,
+            access_control,
+            reaches,
         )
         return fault
 

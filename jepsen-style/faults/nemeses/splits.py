@@ -75,12 +75,12 @@ async def _begin(context: NemesisContext) -> tuple[int, int]:
 
 
 async def _finish(context: NemesisContext, job_id: int) -> None:
-    """Now and then cancels a split, and waits for its end. A split that fails because its copy is wrong is a problem."""
+    """Now and then cancels a split, and waits for its end. A wrong copy is a problem, unless a node was damaged."""
     cluster = context.cluster
     if context.random.random() < CANCEL_SHARE:
         await asyncio.sleep(context.between(*CANCEL_SECONDS))
         await cluster.call_admin("CancelJob", admin_pb2.CancelJobRequest(id=job_id), "the cancel", may_refuse=True)
     job = await cluster.end_of_job(job_id)
     context.counts["splits" if job.state == "done" else f"splits {job.state}"] += 1
-    if "differs from the original" in job.note:
+    if "differs from the original" in job.note and not context.damaged:
         context.problems.append(f"job {job.id} ({job.what}) has failed: {job.note}")

@@ -8,6 +8,7 @@
 - `lists`: lists that grow by compare-and-swap.
 - `redis_lists`: lists that grow through the Redis port.
 - `redis_collections`: Redis queues and hashes.
+- `databases`: registers in a database that is flushed, dropped, converted and backed up.
 - `sets`: sets that are read by scans.
 - `bank`: transfers by transactions.
 - `expiring`: keys with a TTL.
@@ -18,6 +19,7 @@
 
 from faults.workloads.bank import Bank
 from faults.workloads.client_cache import CachedRegisters
+from faults.workloads.databases import Database
 from faults.workloads.evicting import Evicting
 from faults.workloads.expiring import Expiring
 from faults.workloads.leases import Leases, Locks
@@ -49,4 +51,5 @@ WORKLOADS: dict[str, type[Workload]] = {
     "queue": RedisQueues,
     "pop": RedisPops,
     "hash": RedisHashes,
+    "database": Database,
 }

@@ -14,7 +14,7 @@ from random import Random
 
 from faults.checkers import Verdict
 from faults.checkers.client_cache import check_cache_use, count_cache_use
-from faults.clients import Client, Outcome, Recorder
+from faults.clients import Client, Outcome
 from faults.context import NemesisContext
 from faults.history import Op
 from faults.system.network import worsen
@@ -106,13 +106,13 @@ class CachedRegisters(Workload):
     # --- The caching clients ------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def background(self, context: NemesisContext, recorder: Recorder) -> AsyncIterator[None]:
+    async def background(self, context: NemesisContext) -> AsyncIterator[None]:
         is_started = False  # Hits from before the first write prove nothing, and must not count.
 
         def record(read: Op) -> None:
             if is_started:
                 # The reads of one process overlap, so each counts as a client of its own.
-                recorder.add(replace(read, client=recorder.new_client()), "")
+                context.recorder.add(replace(read, client=context.recorder.new_client()), "")
 
         readers = [CachingReader(f"reader{n + 1}", context.cluster, self.random, record) for n in range(READERS)]
         self._readers = readers

@@ -8,7 +8,7 @@ from functools import partial
 from random import Random
 
 from faults.checkers import Verdict
-from faults.clients import Client, Outcome, Recorder, Stamp
+from faults.clients import Client, Outcome, Stamp
 from faults.context import NemesisContext
 from faults.history import Op
 from raftcache.v1 import kv_pb2
@@ -29,6 +29,7 @@ class Workload(ABC):
     ops_per_key = 200
     """How often a key is used before a new one replaces it. This keeps the search over one key's history short."""
     keys_at_once = 4
+    shards_min = 1
     has_collections = False
     """Whether the workload stores Redis collections, whose pages are then checked at the end."""
 
@@ -64,7 +65,7 @@ class Workload(ABC):
         """Sets up the workload's data before the first fault."""
         return
 
-    def background(self, context: NemesisContext, recorder: Recorder) -> AbstractAsyncContextManager[None]:
+    def background(self, context: NemesisContext) -> AbstractAsyncContextManager[None]:
         """Returns a context manager that runs the workload's own processes and tasks for as long as the clients work."""
         return nullcontext()
 

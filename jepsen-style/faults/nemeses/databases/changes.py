@@ -1,0 +1,90 @@
+"""Nemeses that run an administrator's commands on the database of the workload `database`."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+
+from faults.context import DATABASE, NemesisContext
+from faults.nemeses.databases import commands
+from faults.nemeses.minority import BROKEN_LINK, FAULTS, minority_fault, until_served
+from faults.nemeses.nemesis import nemesis
+from faults.system.cluster import LAG_UNDER_LOAD
+from faults.system.processes import wait_until
+
+COMMANDS: dict[str, commands.Command] = {
+    "flush": commands.flush,
+    "drop": commands.drop,
+    "conversion": commands.convert,
+    "revocation": commands.revoke,
+    "backup": commands.back_up,
+    "backup across a flush": partial(commands.back_up, across=commands.flush),
+    "backup across a conversion": partial(commands.back_up, across=commands.convert),
+}
+CLIENT_SECONDS = 3.0
+"""How long a fault outlasts a command. Clients overwrite keys meanwhile, and send requests to the faulty node."""
+PROBE_KEYS = [f"probe{number}" for number in range(32)]
+"""Keys that nobody writes. In a sharded database, they are spread over the shards."""
+
+amid_faults = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False, workload="database")
+
+
+@nemesis("database-commands", hold=(0.1, 1.0), workload="database")
+async def database_commands(context: NemesisContext) -> AsyncIterator[str]:
+    """A flush, drop, conversion, backup or revocation at a random moment. It runs beside other nemeses."""
+    name = context.random.choice(
+        [name for name in COMMANDS if name != "revocation" or context.cluster.has_access_control]
+    )
+    await wait_until(lambda: any(node.listening for node in context.nodes), "a node to listen")
+    await COMMANDS[name](context, sorted(context.some(len(context.nodes)), key=lambda node: not node.listening))
+    yield name
+
+
+@amid_faults("flush", reaches=("flushes",))
+async def flush(context: NemesisContext) -> AsyncIterator[str]:
+    """FLUSHDB, once each while a node is dead, paused or isolated, and while one link is broken."""
+    yield await _amid_faults(context, ["flush"] * len(FAULTS))
+
+
+@amid_faults("drop", reaches=("drops",))
+async def drop(context: NemesisContext) -> AsyncIterator[str]:
+    """A database is dropped and created again, amid the same faults as in `flush`."""
+    yield await _amid_faults(context, ["drop"] * len(FAULTS))
+
+
+@amid_faults("convert", reaches=("conversions",))
+async def convert(context: NemesisContext) -> AsyncIterator[str]:
+    """A database is converted between pinned and sharded, amid the same faults as in `flush`."""
+    yield await _amid_faults(context, ["conversion"] * len(FAULTS))
+
+
+@amid_faults("backup", reaches=("interrupted backups", "restores"))
+async def backup(context: NemesisContext) -> AsyncIterator[str]:
+    """A database is saved and restored, also with a conversion during the save, amid faults as in `flush`."""
+    yield await _amid_faults(context, ["backup across a conversion", "backup across a conversion", "backup"])
+
+
+@amid_faults("revoke", reaches=("revocations",), access_control=True)
+async def revoke(context: NemesisContext) -> AsyncIterator[str]:
+    """Users lose the right to read a database, amid the same faults as in `flush`."""
+    yield await _amid_faults(context, ["revocation"] * len(FAULTS))
+
+
+async def _amid_faults(context: NemesisContext, names: list[str]) -> str:
+    """Runs each of these `COMMANDS` amid another fault. The database must serve again before that fault is healed."""
+    cluster, done = context.cluster, []
+    await cluster.set("balance.leaders", "off")  # A leader transfer could end an outage by chance.
+    if cluster.has_access_control and not context.database.guests:
+        await commands.revoke(context, context.nodes)
+    for name, fault in zip(names, context.random.sample(FAULTS, len(names)), strict=True):
+        await cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
+        victim = context.random.choice(context.nodes)
+        if fault == BROKEN_LINK:
+            # Wherever the command puts the database, its leader then lacks the link to the catalog's.
+            await cluster.transfer_leaderships(victim)
+        done.append(f"{name} amid a {fault} of {victim.name}")
+        async with minority_fault(context, fault, victim) as others:
+            await until_served(context, others, DATABASE, "DEL", *PROBE_KEYS, what=f"before a {done[-1]}")
+            await COMMANDS[name](context, others)
+            await until_served(context, others, DATABASE, "DEL", *PROBE_KEYS, what=f"after a {done[-1]}")
+            await asyncio.sleep(CLIENT_SECONDS)
+    return ", ".join(done)
