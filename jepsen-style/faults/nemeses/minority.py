@@ -11,7 +11,6 @@ from redis.exceptions import RedisError
 from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
 from faults.system.processes import Node
-from raftcache.admin.v1 import admin_pb2
 
 KILL, PAUSE, PARTITION, BROKEN_LINK = "kill", "pause", "partition", "broken link"
 FAULTS = (KILL, PAUSE, PARTITION, BROKEN_LINK)
@@ -36,7 +35,8 @@ async def kill_pause_partition(context: NemesisContext) -> AsyncIterator[str]:
 async def minority_fault(context: NemesisContext, fault: str, victim: Node) -> AsyncIterator[list[Node]]:
     """Injects one of `FAULTS` into `victim` during the block, and yields the nodes that it does not touch.
 
-    The link that breaks is the one to the catalog's leader, over which the victim learns of changes.
+    The link that breaks is the one to the catalog's leader, over which the victim learns of changes. If the victim
+    leads the catalog itself, it is a random one.
     """
     others = [node for node in context.some(len(context.nodes)) if node is not victim]
     if fault == KILL:
@@ -47,9 +47,6 @@ async def minority_fault(context: NemesisContext, fault: str, victim: Node) -> A
         context.network.separate([victim.name], [node.name for node in others])
         context.counts["partitions"] += 1
     else:
-        if await context.cluster.leader(0) is victim:
-            request = admin_pb2.TransferLeaderRequest(shard=0)
-            await context.cluster.call_admin("TransferLeader", request, "the leader transfer", may_refuse=True)
         leader = await context.cluster.leader(0)
         peer = next((node for node in others if node is leader), others[0])
         others.remove(peer)

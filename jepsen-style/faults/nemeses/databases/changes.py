@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 
-from faults.context import DATABASE, NemesisContext
+from faults.context import DATABASE, NAMESPACE, NemesisContext
 from faults.nemeses.databases import commands
 from faults.nemeses.minority import BROKEN_LINK, FAULTS, minority_fault, until_served
 from faults.nemeses.nemesis import nemesis
 from faults.system.cluster import LAG_UNDER_LOAD
-from faults.system.processes import wait_until
+from faults.system.processes import Node, wait_until
+from raftcache.admin.v1 import admin_pb2
 
 COMMANDS: dict[str, commands.Command] = {
     "flush": commands.flush,
@@ -77,10 +78,7 @@ async def _amid_faults(context: NemesisContext, names: list[str]) -> str:
         await commands.revoke(context, context.nodes)
     for name, fault in zip(names, context.random.sample(FAULTS, len(names)), strict=True):
         await cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
-        victim = context.random.choice(context.nodes)
-        if fault == BROKEN_LINK:
-            # Wherever the command puts the database, its leader then lacks the link to the catalog's.
-            await cluster.transfer_leaderships(victim)
+        victim = await _separate_leaders(context) if fault == BROKEN_LINK else context.random.choice(context.nodes)
         done.append(f"{name} amid a {fault} of {victim.name}")
         async with minority_fault(context, fault, victim) as others:
             await until_served(context, others, DATABASE, "DEL", *PROBE_KEYS, what=f"before a {done[-1]}")
@@ -88,3 +86,21 @@ async def _amid_faults(context: NemesisContext, names: list[str]) -> str:
             await until_served(context, others, DATABASE, "DEL", *PROBE_KEYS, what=f"after a {done[-1]}")
             await asyncio.sleep(CLIENT_SECONDS)
     return ", ".join(done)
+
+
+async def _separate_leaders(context: NemesisContext) -> Node:
+    """Makes one node lead the catalog and another one the data shards, and returns the latter.
+
+    A leadership soon returns to the shard's first replica, which would end an outage. So those are chosen if possible.
+    """
+    cluster = context.cluster
+    slot = await cluster.pinned_slot(NAMESPACE) or 0
+    info = await cluster.call_admin("GetCluster", admin_pb2.GetClusterRequest(), "the status")
+    of_catalog = info.shards[0].replicas[0].node
+    request = admin_pb2.TransferLeaderRequest(shard=0, target_node=of_catalog)
+    await cluster.call_admin("TransferLeader", request, "the leader transfer of the catalog")
+    shard = max(info.shards, key=lambda each: any(owned.lo <= slot < owned.hi for owned in each.ranges))
+    chosen = next(each.node for each in shard.replicas if each.node != of_catalog)
+    node = cluster.node(next(each.name for each in info.nodes if each.node == chosen))
+    await cluster.transfer_leaderships(node)
+    return node
