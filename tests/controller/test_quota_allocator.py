@@ -1,10 +1,15 @@
 """The quota allocator's rounds cost the catalog's leader a bounded share of its time, in short steps."""
 
+from itertools import pairwise
+
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.controller import quota_allocator
+from raftcache.ids import ShardId
+from raftcache.shard.cache.namespace_usage import ReplicaUsageReport
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
+from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation
 from tests.framework.nodes.cluster import CATALOG, InProcessCluster, RecordedRpc, administer
 
 KEYS_MAX = 600
@@ -26,6 +31,25 @@ def test_round_in_many_steps_reaches_every_shard(monkeypatch: pytest.MonkeyPatch
     nodes = limited(4)
     (info,) = administer(nodes, nodes[1].administration.namespaces.describe("ours"))
     assert [KEYS_MAX // 4] * 4 == [share.keys_max for share in info.shares]
+
+
+@pytest.mark.parametrize("all_reported", [False, True])
+def test_a_split_during_the_first_round_gives_out_no_more_than_the_limit(all_reported: bool) -> None:
+    """The shares of a new limit add up if some shards get theirs before another one is split, and its children after."""
+
+    def shares(limit: int, *bounds: int) -> list[int]:
+        slots = {ShardId(shard): [each] for shard, each in enumerate(pairwise(bounds), 1)}
+        reports = {
+            shard: ReplicaUsageReport(shard, 1, QuotaAllocation((0, 0), 0, 1, ()), {})
+            for shard in slots
+            if all_reported
+        }
+        division = quota_allocator._QuotaSplit(slots, reports, settled=False)
+        return [each.keys_max for each in division.shares_of(Namespace(keys_max=limit))]
+
+    for limit in range(1, 50):
+        before, after = shares(limit, 0, 8192, 12707, 16384), shares(limit, 0, 7652, 8192, 12707, 16384)
+        assert limit == sum(after[:2] + before[1:])
 
 
 def test_only_a_change_of_namespaces_cuts_the_pause_short(monkeypatch: pytest.MonkeyPatch) -> None:

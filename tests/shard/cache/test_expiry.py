@@ -269,6 +269,25 @@ def test_outage_of_a_majority_counts_though_the_survivor_lags(
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
+def test_an_outage_is_never_reported_as_negative(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An outage counts as 0 if the only voter that has kept the time has counted less than the log shows."""
+    put(nodes, WEEK_MS)
+    nodes.isolate(nodes[3])
+    nodes[1].clock.advance_ms(60_000)
+    put(nodes, WEEK_MS)
+    monkeypatch.setattr(nodes[3], "take", lambda *_: None)
+    for node in (nodes[1], nodes[2]):
+        node.crash()
+        node.start()
+    nodes.heal()
+    assert left_ms(nodes)
+    leader = nodes.lead()
+    assert (
+        0 < nodes[3].replica().clock.leader_time_ms(nodes[3].clock.monotonic_ns()) < leader.replica().machine.clock_ms
+    )
+    assert {"shard": SHARD, "passed_ms": 0} in leader.observer.of("shard_time_resumed")
+
+
 def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: InProcessCluster) -> None:
     """A stale read renews a sliding TTL although its replica got the key late and thinks that the TTL is nearly
     full.

@@ -1,5 +1,6 @@
 """Splits of a shard in a running cluster: what clients see, and how a split ends when something fails."""
 
+import errno
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -378,6 +379,18 @@ def test_dead_node_ends_the_attempt_as_soon_as_it_is_to_be_healed() -> None:
     hold(nodes, is_last_copy)
     nodes[3].crash()
     nodes.until(lambda: "is down" in nodes.job(job).note, "the attempt to end", 20)
+
+
+def test_failed_sync_of_a_new_child_ends_the_process() -> None:
+    """A sync that fails while a node creates a child's state ends the process, and raises nothing into the engine."""
+    nodes = loaded()
+    nodes[3].disk.inject("fsync_directory", errno.EIO, path_part="/replicas/")
+    engine = nodes[3].engine
+    nodes.begin_split()
+    nodes.until(lambda: nodes[3].server is None, "the process to end")
+    assert "sync" in nodes[3].fatal_reason
+    assert LOWER in engine.metadata.shards
+    assert engine.local(LOWER) is None
 
 
 def test_new_leader_begins_again_with_new_children() -> None:

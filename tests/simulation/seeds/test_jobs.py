@@ -41,14 +41,6 @@ def test_each_invariant_catches_a_broken_build(name: str, invariant: str) -> Non
         assert invariant in (problem.kind for seed in range(1, 30) for problem in steered(seed).problems)
 
 
-@pytest.mark.long
-def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
-    """The checker accepts a vote floor that a read error caused; it once reported one as a floor without damage."""
-    verdict = steered(1798206247)
-    assert [] == verdict.problems
-    assert any("log_refilled" in name for name in verdict.tally)
-
-
 @pytest.mark.slow
 @pytest.mark.long
 def test_the_replica_count_goes_up_and_down_under_faults() -> None:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.simulation.faults.plan import draw_plan
 from tests.simulation.run import run
 from tests.simulation.workloads.features import plan_with
 from tests.simulation.zoo import broken
@@ -33,11 +32,3 @@ def test_broken_leases_are_caught(bug: str, feature: str, invariant: str) -> Non
         found = next((each for seed in range(1, 30) for each in run(seed, plan_with(seed, feature)).problems), None)
     assert found is not None, f"{bug} survived"
     assert invariant == found.kind
-
-
-@pytest.mark.long
-def test_an_outage_is_never_reported_as_negative() -> None:
-    """A lagging voter does not make an outage's length negative, which once made the checkers report that leases ended
-    early.
-    """
-    assert [] == run(1798237498, draw_plan(1798237498, budget="scattered")).problems

@@ -1,79 +1,114 @@
-"""What the simulator found, each as a test with a name. How it was found: docs/proof/simulator.md."""
+"""What the simulator found, each as a test with a name. How it was found: docs/proof/simulator.md.
 
+Each test builds its situation step by step and asserts that it occurs, because any change of the product changes what a
+seed does.
+"""
+
+import errno
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from itertools import permutations
 
 import pytest
 
-from raftcache.ids import Index, NodeId
+from raftcache.ids import Index, NodeId, ShardId
 from raftcache.shard.settings import MS, EngineSettings
-from tests.simulation.faults.plan import Plan, draw_plan, targeted
-from tests.simulation.run import run
-from tests.simulation.workloads.clients import Client
-from tests.simulation.world.nodes import _Scheduler
+from tests.simulation.checkers.convergence import run_until
+from tests.simulation.checkers.liveness import BOUND_MS, TIMEOUT_NS, Probe, heal_a_majority
+from tests.simulation.faults.plan import HOUR_MS, Plan
+from tests.simulation.workloads.clients import StaleReader
+from tests.simulation.world.nodes import SimulatedNode, _Scheduler
 from tests.simulation.world.world import World
-from tests.simulation.zoo import broken
+
+SHARD = ShardId(1)
 
 
 def calm_plan(settings: EngineSettings) -> Plan:
     """Returns a plan with three nodes, one shard and no faults."""
-    return replace(
-        draw_plan(1),
-        faults=(),
+    return Plan(
+        seed=1,
         nodes=3,
-        degraded="",
         spares=0,
         shards=1,
         loss=0.0,
         duplicate=0.0,
         delay_ms_max=1,
         reorder=False,
-        operate_every_ms=0,
+        sync_ms_max=2,
         turn_us_max=0,
         slow_node_ticks=0,
-        flips_node=0,
+        operate_every_ms=0,
+        cancels=0.0,
+        degraded="",
+        restless=False,
+        clients=1,
+        client_timeout_ms=1_000,
+        faithful=False,
+        counters=0,
+        pipelines=0,
+        pipeline_window=1,
         pause_ms_max=5,
+        reads=0.2,
+        value_bytes_max=1,
+        extremes=False,
+        left_out="none",
+        one_at_a_time=False,
+        flips_node=0,
         settings=settings,
+        features=(),
     )
 
 
-@pytest.mark.slow
+def advance_until(world: World, condition: Callable[[], object]) -> None:
+    """Runs the world until `condition` holds, which it must within five simulated seconds and without a violation."""
+    assert run_until(world, lambda: bool(condition()), bound_ms=5_000, step_ms=5) >= 0, world.problems
+
+
+def write(world: World, count: int = 1) -> None:
+    """Commits `count` writes to the first shard, each in an entry of its own."""
+    for _ in range(count):
+        probe = Probe(world, SHARD)
+        probe.send()
+        advance_until(world, partial(getattr, probe, "answered"))
+
+
+def started(plan: Plan, *, writes: int = 1) -> World:
+    """Returns a running world whose first shard has committed `writes` entries."""
+    world = World(plan.seed, plan)
+    world.start()
+    write(world, writes)
+    return world
+
+
+def follower_of(world: World) -> SimulatedNode:
+    """Returns a node with a follower of the first shard."""
+    return next(
+        node for node in world.nodes.values() if (replica := node.engine.local(SHARD)) and not replica.is_leader
+    )
+
+
 def test_a_backlog_is_applied_without_waiting_for_ticks() -> None:
     """A replica that comes back applies page after page (`committed_bytes_per_ready`), and not one page per heartbeat."""
-    world = World(1, calm_plan(EngineSettings(committed_bytes_per_ready=1)))
-    world.start()
-    clients = [Client(world, number) for number in range(4)]
-    for client in clients:
-        client.start()
-    world.run_until(4_000 * MS)
-    victim = world.nodes[NodeId(2)]
+    world = started(calm_plan(EngineSettings(committed_bytes_per_ready=1)), writes=50)
+    victim = follower_of(world)
     victim.end("a kill", "kill", 10)
-    for client in clients:
-        client.stopped = True
-    world.run_until(5_500 * MS)
-    assert victim.engine is not None
-    for replica in victim.engine.replicas.values():
-        assert replica.raft.applied == replica.raft.commit, f"shard {replica.shard}"
-    assert max(replica.raft.commit for replica in victim.engine.replicas.values()) > 100
+    victim.restart()
+    raft = victim.engine.local(SHARD).raft
+    assert raft.applied < 10
+    advance_until(world, lambda: raft.commit > 50)
+    world.run_until(world.now_ns + world.settings.tick_ns)
+    assert raft.commit == raft.applied
 
 
 def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     """The checker counts an acknowledged entry as durable after its disk was damaged, so a leader may still commit with
     it.
     """
-    world = World(1, calm_plan(EngineSettings()))
-    world.start()
-    client = Client(world, 0)
-    client.start()
-    world.run_until(3_000 * MS)
-    client.stopped = True
-    world.run_until(4_000 * MS)
-    victim = next(
-        node
-        for node in world.nodes.values()
-        if node.engine is not None and not any(replica.is_leader for replica in node.engine.replicas.values())
-    )
-    assert victim.engine is not None
-    raft = next(replica.raft for replica in victim.engine.replicas.values() if replica.raft.commit > 10)
+    world = started(calm_plan(EngineSettings()))
+    world.run_until(world.now_ns + 500 * MS)
+    victim = follower_of(world)
+    raft = victim.engine.local(SHARD).raft
     victim.end("a power cut", "cut", 60_000)
     world.checker._left.pop(victim.node)
     assert not world.checker._survives(raft.id, raft.commit, raft.term), "nobody damaged anything: it is lost"
@@ -82,20 +117,49 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     assert not world.checker._survives(raft.id, Index(raft.last_index + 1), raft.term)
 
 
-@pytest.mark.slow
+def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
+    """The checker takes a read error for damage, and so accepts the vote floor that it causes."""
+    world = started(calm_plan(EngineSettings()), writes=5)
+    victim = follower_of(world)
+    victim.end("a kill", "kill", 10)
+    victim.disk.inject("pread", errno.EIO, path_part=".wal", times=1_000)
+    victim.restart()
+    assert victim.engine.local(SHARD).raft.vote_floor is not None
+    assert [] == world.problems
+
+
 def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
-    """All shards commit again although a leader's disk hangs while its node still responds to heartbeats."""
-    plan = calm_plan(EngineSettings(sync_inline_below_ns=-1))
-    verdict = run(1, replace(plan, shards=3, degraded="hanging disk", left_out="none", safety_ms=2_000))
-    assert [] == verdict.problems
+    """A shard commits again although its leader's disk hangs while that node still sends heartbeats."""
+    world = started(calm_plan(EngineSettings(sync_inline_below_ns=-1)))
+    [(node, replica)] = world.leaders_of(SHARD)
+    node.degraded = "hanging disk"
+    world.heal(frozenset(world.nodes))
+    write(world, 3)
+    assert node.engine.log.latency.is_hanging()
+    assert not replica.is_leader
+
+
+def test_a_shard_that_answers_slowly_is_alive() -> None:
+    """The liveness probe succeeds in a shard in which every write takes longer than its first timeout."""
+    world = started(calm_plan(EngineSettings(election_timeout_ticks=20)))
+    world.slow = dict.fromkeys(permutations(world.nodes, 2), TIMEOUT_NS * 3 // 4)
+    began_ns = world.now_ns
+    write(world)
+    assert world.now_ns - began_ns > 2 * TIMEOUT_NS
 
 
 @pytest.mark.slow
-def test_a_shard_that_answers_slowly_is_alive() -> None:
-    """The liveness check passes for a shard in which every write takes longer than the probe's first timeout."""
-    plan = draw_plan(1798237781).only([18, 19, 20])
-    calm = replace(plan, delay_ms_max=1, sync_ms_max=2, slow_node_ticks=0, restless=False, counters=0)
-    assert [] == run(plan.seed, calm).problems
+def test_logs_that_refill_one_entry_in_each_tick_are_alive() -> None:
+    """The liveness check waits beyond its bound while all replicas of a shard fetch their entries one by one."""
+    world = started(calm_plan(EngineSettings(committed_bytes_per_ready=1)), writes=150)
+    world.run_until(world.now_ns + 2_000 * MS)
+    for node in world.nodes.values():
+        log, index = node.engine.local(SHARD).log, Index(5 * node.node)
+        segment, offset = log._find_segment(log.segment_of(index)), log._offsets[index - log.start_index - 1]
+        node.end("a kill", "kill", 10)
+        node.disk.flip_bit(segment.path, offset, 0)
+    assert heal_a_majority(world) > BOUND_MS
+    assert [] == world.problems
 
 
 def test_callbacks_keep_their_order_when_a_node_is_healed() -> None:
@@ -113,8 +177,9 @@ def test_callbacks_keep_their_order_when_a_node_is_healed() -> None:
     assert order == ["before", "after"]
 
 
-def test_a_livelock_is_reported() -> None:
+def test_a_livelock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """A callback that keeps scheduling itself for the same instant fails the seed, and does not hang the simulator."""
+    monkeypatch.setattr("tests.simulation.world.world.EVENTS_PER_INSTANT_MAX", 100)
     world = World(1, calm_plan(EngineSettings()))
 
     def again() -> None:
@@ -126,9 +191,26 @@ def test_a_livelock_is_reported() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
 def test_the_age_of_a_forwarded_read_may_come_from_a_slower_clock() -> None:
-    """While a shard is stuck, a node with a fast clock forwards stale reads to one with a slow clock, whose ages pass."""
-    plan = targeted(1799252151, "stateless voter")
-    with broken("log_not_offered"):
-        assert ["liveness"] == [problem.kind for problem in run(plan.seed, plan).problems]
+    """A node with a fast clock forwards stale reads to a cut-off replica with a slow clock, whose ages pass."""
+    settings = EngineSettings(election_timeout_ticks=5, heartbeat_ticks=1)
+    plan = replace(calm_plan(settings), nodes=4, clock_drift_percent=20)
+    gateway = next(node.node for node in started(plan).nodes.values() if node.engine.local(SHARD) is None)
+    world = started(replace(plan, fast_clock_node=gateway))
+    behind = follower_of(world).node
+    island = {gateway, behind}
+    world.run_until(world.now_ns + 500 * MS)
+    world.cut([(a, b) for a, b in permutations(world.nodes, 2) if (a in island) != (b in island)], 0)
+    write(world)
+    world.run_until(world.now_ns + 10_000 * MS)
+    world.reachable = lambda: [world.nodes[gateway]]
+    StaleReader(world).start()
+    advance_until(world, lambda: "stale reads" in world.checker.tally)
+    assert [] == world.problems
+
+
+def test_a_wall_clock_that_is_set_back_stays_after_1970() -> None:
+    """Linux has no earlier time, and a node cannot encode one in its status."""
+    for node in World(1, calm_plan(EngineSettings())).nodes.values():
+        node.clock.jump_wall_ms(-24 * HOUR_MS)
+        assert node.clock.wall_ms() > 0

@@ -1,11 +1,9 @@
 """Splits under the faults of the simulator, and the broken builds that their invariants must catch."""
 
-from dataclasses import replace
-
 import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
-from tests.simulation.faults.plan import FIRST_SPLIT_SEED, Fault, draw_plan
+from tests.simulation.faults.plan import FIRST_SPLIT_SEED, draw_plan
 from tests.simulation.run import run
 from tests.simulation.workloads.features import splitting_with
 from tests.simulation.zoo import BUGS, broken
@@ -84,28 +82,6 @@ def test_a_broken_split_is_caught(name: str) -> None:
         assert any(kind == problem.kind for seed in seeds for problem in run(seed, draw(seed)).problems)
 
 
-@pytest.mark.long
-def test_a_split_that_waits_for_a_lost_node_lets_its_shard_heal() -> None:
-    """A split is aborted a minute after one of its nodes was lost, and the shard then replaces its voter there."""
-    verdict = run(1798450047, draw_plan(1798450047, splits=True))
-    assert [] == verdict.problems
-
-
-@pytest.mark.long
-def test_a_parent_whose_logs_are_all_damaged_serves_again() -> None:
-    """All replicas of a shard that is being split refill 140 entries, one in each tick, and then elect a leader."""
-    assert [] == run(1798490857, draw_plan(1798490857, budget="scattered", splits=True)).problems
-
-
-@pytest.mark.slow
-def test_failed_sync_of_a_new_child_ends_the_process() -> None:
-    """A sync that fails while a node creates a child's state ends the process, and raises nothing into the engine."""
-    fault = Fault(0, "failed manifest sync", step="listed")
-    verdict = run(0, replace(splitting_with(0), faults=(fault,), safety_ms=2_500))
-    assert [] == verdict.problems
-    assert "fault: failed manifest sync" in verdict.tally
-
-
 def test_only_fresh_seeds_split_shards() -> None:
     """A good share of the fresh seeds splits shards, and no seed that other tests name does."""
     assert 10 <= sum(draw_plan(FIRST_SPLIT_SEED + each).split_every_ms > 0 for each in range(40)) <= 30
@@ -117,16 +93,3 @@ def test_a_write_that_a_split_has_lost_is_named() -> None:
     put = Event(1, "put", b"k", b"a", 0, 1, "ok", shard=1, revision=1)
     miss = Event(2, "get", b"k", None, 2, 3, "ok", shard=2, revision=1)
     assert any("stale or lost" in each for each in violations(History([put, miss], parents={2: 1})))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(1798508028, id="status while a clock is an hour behind"),
-        pytest.param(1798509392, id="split while a new limit reaches the shards"),
-    ],
-)
-def test_seed_that_once_failed(seed: int) -> None:
-    """Each of these seeds has found a defect in a long run."""
-    assert [] == run(seed, draw_plan(seed, splits=True)).problems
