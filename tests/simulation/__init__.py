@@ -13,6 +13,7 @@ simulated cluster that runs a plan.
 - `shrink`: finds the smallest plan that still fails.
 - `zoo`: deliberate bugs, which the checkers must catch.
 - `zoo_run`: measures how soon each of those bugs is caught.
+- `search`: finds the seeds in which the situation of a test occurs.
 - `seeds`: the tests, which run chosen seeds.
 """
 

@@ -3,20 +3,14 @@
 import pytest
 
 from tests.simulation.faults.plan import checkpointing
-from tests.simulation.run import run
-from tests.simulation.zoo import broken
+from tests.simulation.search import assert_caught, assert_passes_with
 
 
 @pytest.mark.slow
 def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
     """These worlds keep every invariant, and between them take each rare step of a state's life."""
-    happened: set[str] = set()
-    for seed in range(8, 10):
-        verdict = run(seed, checkpointing(seed))
-        assert [] == [str(each) for each in verdict.problems], f"seed {seed}"
-        happened.update(verdict.tally)
     steps = {"manifests checked", "state_verified", "damage_found", "states refused", "snapshot_installed"}
-    assert set() == {*steps, "state_compacted"} - happened
+    assert_passes_with({*steps, "state_compacted"}, checkpointing, first_seed=8, seeds_min=2)
 
 
 @pytest.mark.slow
@@ -38,6 +32,4 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
 )
 def test_a_broken_checkpoint_is_caught(bug: str, invariant: str, first_seed: int) -> None:
     """Each deliberate bug in checkpoints violates the expected invariant within a few seeds."""
-    with broken(bug):
-        seeds = range(first_seed, first_seed + 30)
-        assert any(each.kind == invariant for seed in seeds for each in run(seed, checkpointing(seed)).problems)
+    assert_caught(bug, checkpointing, by=invariant, first_seed=first_seed)

@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from tests.simulation.checkers.client_cache import ClientCacheChecker
-from tests.simulation.faults.plan import FIRST_CACHE_SEED, caching, draw_plan
+from tests.simulation.faults.plan import FIRST_CACHE_SEED, Plan, caching, draw_plan
 from tests.simulation.run import run
+from tests.simulation.search import SEEDS_MAX, assert_caught, assert_passes_with
 from tests.simulation.zoo import BUGS, broken
 from tests.simulation.zoo_run import SPECIAL_PLANS
 
@@ -45,17 +46,17 @@ CAUGHT_BY = {
 }
 """For each broken client cache, the first seed that is known to catch it, and the invariant that it violates."""
 CAUGHT_IN_CI = ("grant_counted_from_arrival", "grant_despite_recall", "no_grace_period")
-SEEDS_MAX = 60
-"""How many seeds are tried from the known one on, because any change of the product changes the schedules."""
 
 
 @pytest.mark.slow
 def test_caching_clients_read_nothing_stale_and_replay() -> None:
     """A seed has hits, recalls and retried writes, violates no invariant, and gives the same trace again."""
-    verdict, again = (run(0, replace(caching(0, "silence"), safety_ms=5_000)) for _ in range(2))
-    assert [] == verdict.problems
-    assert {"cache hits", "cache recalls", "cache: writes retried"} <= verdict.tally.keys()
-    assert verdict.trace_hash == again.trace_hash
+
+    def draw(seed: int) -> Plan:
+        return replace(caching(seed, "silence"), safety_ms=5_000)
+
+    assert_passes_with({"cache hits", "cache recalls", "cache: writes retried"}, draw, first_seed=0)
+    assert run(0, draw(0)).trace_hash == run(0, draw(0)).trace_hash
 
 
 @pytest.mark.long
@@ -64,12 +65,11 @@ def test_caching_clients_read_nothing_stale_and_replay() -> None:
 )
 def test_hits_count_in_the_checks_of_other_features(feature: str, workload: str) -> None:
     """Caches answer some reads of the workloads for TTLs, eviction and leases, whose invariants still hold."""
-    for seed in range(SEEDS_MAX):
-        verdict = run(seed, replace(caching(seed, "eviction"), features=(feature,), caching_clients=5))
-        assert [] == verdict.problems
-        if f"cache hits of {workload}" in verdict.tally:
-            return
-    pytest.fail("no cache has answered a read")
+    assert_passes_with(
+        {f"cache hits of {workload}"},
+        lambda seed: replace(caching(seed, "eviction"), features=(feature,), caching_clients=5),
+        first_seed=0,
+    )
 
 
 @pytest.mark.interpreted
@@ -79,14 +79,9 @@ def test_hits_count_in_the_checks_of_other_features(feature: str, workload: str)
 )
 def test_a_broken_client_cache_is_caught(name: str) -> None:
     """Each deliberate bug in the client cache violates its invariant, in a seed that passes without the bug."""
-    (first, kind), draw = CAUGHT_BY[name], SPECIAL_PLANS[BUGS[name].habitat]
-    with broken(name):
-        seeds = range(first, first + SEEDS_MAX)
-        seed = next(
-            (each for each in seeds for problem in run(each, draw(each)).problems if kind == problem.kind), None
-        )
-    assert seed is not None, f"{name} survived"
-    assert [] == run(seed, draw(seed)).problems
+    first, kind = CAUGHT_BY[name]
+    plan = assert_caught(name, SPECIAL_PLANS[BUGS[name].habitat], by=kind, first_seed=first)
+    assert [] == run(plan.seed, plan).problems
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Disks that damage their files, within each budget; and the broken repairs that such worlds must catch."""
 
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -9,19 +10,8 @@ from tests.framework.fakes.disk import SimulatedDisk
 from tests.simulation.faults.damage import DAMAGE, DamageSite
 from tests.simulation.faults.plan import BUDGETS, Fault, draw_plan, targeted
 from tests.simulation.run import Verdict, run
+from tests.simulation.search import assert_passes_with
 from tests.simulation.zoo import broken
-
-
-def passed(budget: str, seeds: range) -> set[str]:
-    """Runs the seeds with this budget for damage, asserts that they pass, and returns the names of the events that
-    occurred.
-    """
-    happened: set[str] = set()
-    for seed in seeds:
-        verdict = damaged(seed, budget)
-        assert [] == [str(each) for each in verdict.problems], f"replay with: make sim SEED={seed} DAMAGE={budget}"
-        happened.update(verdict.tally)
-    return happened
 
 
 def damaged(seed: int, budget: str | None) -> Verdict:
@@ -37,17 +27,19 @@ def violates(invariant: str, budget: str | None, first_seed: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("budget", "seeds"), [pytest.param("minority", range(29, 31), marks=pytest.mark.slow), ("scattered", range(76, 78))]
+    ("budget", "first_seed"), [pytest.param("minority", 29, marks=pytest.mark.slow), ("scattered", 76)]
 )
-def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, seeds: range) -> None:
+def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, first_seed: int) -> None:
     """Logs that are damaged within the budget are repaired without an operator."""
-    assert {"log_refilled", "log_repaired"} <= passed(budget, seeds)
+    assert_passes_with(
+        {"log_refilled", "log_repaired"}, partial(draw_plan, budget=budget), first_seed=first_seed, seeds_min=2
+    )
 
 
 @pytest.mark.slow
 def test_damage_beyond_the_budget_stops_shards_and_no_answer_is_wrong() -> None:
     """Damage beyond the budget may stop a shard, but no client gets a wrong reply."""
-    assert "worlds with a stopped shard" in passed("beyond", range(90, 92))
+    assert_passes_with({"worlds with a stopped shard"}, partial(draw_plan, budget="beyond"), first_seed=90, seeds_min=2)
 
 
 @pytest.mark.long
@@ -55,7 +47,7 @@ def test_damage_beyond_the_budget_stops_shards_and_no_answer_is_wrong() -> None:
 def test_each_budget_allows_every_kind_of_damage(budget: str) -> None:
     """Every kind of damage occurs under every budget; a budget that refused everything would prove nothing."""
     kinds = {"damage while it runs", "damage while it is down", *(f"damage: {kind}" for kind in DAMAGE)}
-    assert set() == kinds - passed(budget, range(100, 160))
+    assert_passes_with(kinds, partial(draw_plan, budget=budget), first_seed=100, seeds_min=60)
 
 
 def test_damage_without_a_witness_is_not_survived() -> None:

@@ -2,17 +2,14 @@
 
 import pytest
 
-from tests.simulation.run import run
+from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
-from tests.simulation.zoo import broken
 
 
 @pytest.mark.slow
 def test_replicas_evict_alike_and_only_what_they_must() -> None:
     """Eviction keeps its invariants while leaders crash, states are replaced, and the policy and the limit change."""
-    verdicts = [run(seed, plan_with(seed, "evict")) for seed in (4, 5)]
-    assert [] == [problem for verdict in verdicts for problem in verdict.problems]
-    assert 20 < sum(verdict.tally.get("evictions applied", 0) for verdict in verdicts)
+    assert_passes_with({"evictions applied": 21}, lambda seed: plan_with(seed, "evict"), first_seed=4, seeds_min=2)
 
 
 @pytest.mark.slow
@@ -23,7 +20,4 @@ def test_replicas_evict_alike_and_only_what_they_must() -> None:
 )
 def test_broken_eviction_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in eviction violates the expected invariant."""
-    with broken(bug):
-        found = next((each for seed in range(3, 30) for each in run(seed, plan_with(seed, "evict")).problems), None)
-    assert found is not None, f"{bug} survived"
-    assert invariant == found.kind
+    assert_caught(bug, lambda seed: plan_with(seed, "evict"), by=invariant, first_seed=3)

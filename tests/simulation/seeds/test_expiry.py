@@ -3,17 +3,14 @@
 import pytest
 
 from tests.simulation.faults.plan import reading_at_followers
-from tests.simulation.run import run
+from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
-from tests.simulation.zoo import broken
 
 
 @pytest.mark.slow
 def test_nothing_expires_early_and_nothing_comes_back() -> None:
     """Expiry keeps its invariants while clocks jump and drift, and leaders crash and pause."""
-    verdicts = [run(seed, plan_with(seed, "ttl")) for seed in range(1, 5)]
-    assert [] == [problem for verdict in verdicts for problem in verdict.problems]
-    assert 20 < sum(verdict.tally.get("expired keys missed", 0) for verdict in verdicts)
+    assert_passes_with({"expired keys missed": 21}, lambda seed: plan_with(seed, "ttl"), seeds_min=4)
 
 
 @pytest.mark.slow
@@ -27,17 +24,11 @@ def test_nothing_expires_early_and_nothing_comes_back() -> None:
 )
 def test_broken_expiry_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in expiry violates the expected invariant."""
-    with broken(bug):
-        found = next((each for seed in range(13, 50) for each in run(seed, plan_with(seed, "ttl")).problems), None)
-    assert found is not None, f"{bug} survived"
-    assert invariant == found.kind
+    assert_caught(bug, lambda seed: plan_with(seed, "ttl"), by=invariant, first_seed=13)
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_renewal_that_is_not_logged_is_caught() -> None:
     """A build whose reads do not log the renewal of a sliding TTL lets a key expire early."""
-    with broken("renewal_not_logged"):
-        found = next((each for seed in range(1, 40) for each in run(seed, reading_at_followers(seed)).problems), None)
-    assert found is not None, "the bug survived"
-    assert "expired early" == found.kind
+    assert_caught("renewal_not_logged", reading_at_followers, by="expired early")

@@ -3,17 +3,13 @@
 import pytest
 
 from tests.simulation.faults.plan import reading_at_followers
-from tests.simulation.run import run
-from tests.simulation.zoo import broken
+from tests.simulation.search import assert_caught, assert_passes_with
 
 
 @pytest.mark.slow
 def test_followers_serve_reads_and_none_is_stale() -> None:
     """Followers serve many reads and redirect some while leaders and members change, and no invariant is violated."""
-    verdict = run(1, reading_at_followers(1))
-    assert [] == verdict.problems
-    assert 100 < verdict.tally["reads served by followers"]
-    assert 0 < verdict.tally["reads redirected to the leader"]
+    assert_passes_with({"reads served by followers": 101, "reads redirected to the leader": 1}, reading_at_followers)
 
 
 @pytest.mark.slow
@@ -33,7 +29,4 @@ def test_followers_serve_reads_and_none_is_stale() -> None:
 )
 def test_a_broken_follower_read_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in reads at followers violates the expected invariant."""
-    with broken(bug):
-        found = next((each for seed in range(1, 40) for each in run(seed, reading_at_followers(seed)).problems), None)
-    assert found is not None, f"{bug} survived"
-    assert invariant == found.kind
+    assert_caught(bug, reading_at_followers, by=invariant)

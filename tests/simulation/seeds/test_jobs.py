@@ -1,26 +1,19 @@
 """The planner and operators' jobs under the simulator's faults, and the broken builds that their invariants must catch."""
 
+from functools import partial
+
 import pytest
 
 from tests.simulation.faults.plan import changing_replica_count, draw_plan
-from tests.simulation.run import Verdict, run
-from tests.simulation.zoo import broken
-
-
-def steered(seed: int) -> Verdict:
-    return run(seed, draw_plan(seed, planner=True))
+from tests.simulation.search import assert_caught, assert_passes_with
 
 
 @pytest.mark.slow
 def test_a_cluster_heals_and_balances_under_faults() -> None:
     """Short seeds with the balancer pass, and among them a healing job and a balancing job complete."""
-    missing = {"job: heal done", "job: balance done"}
-    for seed in range(2, 20):
-        verdict = run(seed, draw_plan(seed, planner=True, safety_ms=2_000))
-        assert [] == verdict.problems, f"seed {seed}"
-        if not (missing := missing - verdict.tally.keys()):
-            return
-    pytest.fail(f"no seed had {missing}")
+    assert_passes_with(
+        {"job: heal done", "job: balance done"}, partial(draw_plan, planner=True, safety_ms=2_000), first_seed=2
+    )
 
 
 @pytest.mark.slow
@@ -37,21 +30,15 @@ def test_a_cluster_heals_and_balances_under_faults() -> None:
 )
 def test_each_invariant_catches_a_broken_build(name: str, invariant: str) -> None:
     """Each deliberate bug in healing or balancing violates the expected invariant within a few seeds."""
-    with broken(name):
-        assert invariant in (problem.kind for seed in range(1, 30) for problem in steered(seed).problems)
+    assert_caught(name, partial(draw_plan, planner=True), by=invariant)
 
 
 @pytest.mark.slow
 @pytest.mark.long
 def test_the_replica_count_goes_up_and_down_under_faults() -> None:
     """Seeds that change the replica count pass, and among them shards grow and shrink, and a change is reversed."""
-    missing = {"voters: 3 to 5", "voters: 5 to 3", "job: replica-count done", "job: replica-count cancelled"}
-    for seed in range(1, 20):
-        verdict = run(seed, changing_replica_count(seed, safety_ms=4_000))
-        assert [] == verdict.problems, f"seed {seed}"
-        if not (missing := missing - verdict.tally.keys()):
-            return
-    pytest.fail(f"no seed had {missing}")
+    events = {"voters: 3 to 5", "voters: 5 to 3", "job: replica-count done", "job: replica-count cancelled"}
+    assert_passes_with(events, partial(changing_replica_count, safety_ms=4_000))
 
 
 @pytest.mark.slow
@@ -60,6 +47,4 @@ def test_the_replica_count_goes_up_and_down_under_faults() -> None:
 @pytest.mark.parametrize("name", ["voters_added_one_by_one", "shrinking_ignores_zones"])
 def test_a_loss_of_failure_tolerance_is_caught(name: str) -> None:
     """Each deliberate bug in a change of the replica count violates the invariant within a few seeds."""
-    with broken(name):
-        found = (problem.kind for seed in range(1, 30) for problem in run(seed, changing_replica_count(seed)).problems)
-        assert "failure tolerance" in found
+    assert_caught(name, changing_replica_count, by="failure tolerance")

@@ -7,33 +7,31 @@ import sys
 import pytest
 
 from tests.simulation.run import run
+from tests.simulation.search import assert_passes_with
 from tests.simulation.workloads.features import REDIS_FEATURES, plan_with
 from tests.simulation.zoo import BUGS, broken
 
 SHORT_SEED = 5
+OPERATIONS = {"queue": "move", "pop": "pop", "hash": "hincrby"}
+"""For each workload, an operation that must succeed."""
 
 
 @pytest.mark.parametrize(
-    ("feature", "operation"),
-    [
-        ("queue", "move"),
-        pytest.param("pop", "pop", marks=pytest.mark.slow),
-        pytest.param("hash", "hincrby", marks=pytest.mark.slow),
-    ],
+    "feature", ["queue", *(pytest.param(each, marks=pytest.mark.slow) for each in ("pop", "hash"))]
 )
-def test_collections_keep_their_promises_in_a_short_seed(feature: str, operation: str) -> None:
+def test_collections_keep_their_promises_in_a_short_seed(feature: str) -> None:
     """Redis clients are served amid faults, and their history passes its checkers."""
-    verdict = run(SHORT_SEED, plan_with(SHORT_SEED, feature))
-    assert [] == [str(problem) for problem in verdict.problems]
-    assert verdict.tally[f"Redis {operation}: ok"] > 0
-    assert "Redis histories that could not be judged" not in verdict.tally
+    tally = assert_passes_with(
+        {f"Redis {OPERATIONS[feature]}: ok"}, lambda seed: plan_with(seed, feature), first_seed=SHORT_SEED
+    )
+    assert "Redis histories that could not be judged" not in tally
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("feature", REDIS_FEATURES)
 def test_collections_keep_their_promises(feature: str) -> None:
     """No element is lost or doubled, no field goes back, and no page is orphaned, whatever fails."""
-    assert [] == [str(problem) for seed in range(1, 13) for problem in run(seed, plan_with(seed, feature)).problems]
+    assert_passes_with({f"Redis {OPERATIONS[feature]}: ok"}, lambda seed: plan_with(seed, feature), seeds_min=12)
 
 
 @pytest.mark.long

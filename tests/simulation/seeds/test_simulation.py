@@ -7,8 +7,16 @@ import sys
 import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
-from tests.simulation.faults.plan import FIRST_TARGETED_SEED, SAFETY_MS, TARGETED_PLANS, draw_plan, leased, targeted
+from tests.simulation.faults.plan import (
+    FIRST_TARGETED_SEED,
+    SAFETY_MS,
+    TARGETED_PLANS,
+    draw_plan,
+    leased,
+    targeted,
+)
 from tests.simulation.run import run
+from tests.simulation.search import assert_caught
 from tests.simulation.shrink import shrink
 from tests.simulation.world.timeline import Timeline
 from tests.simulation.zoo import BUGS, Patches, broken
@@ -123,11 +131,8 @@ def test_a_broken_build_is_caught(name: str) -> None:
 @pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored"])
 def test_a_broken_read_lease_is_caught(name: str) -> None:
     """Each deliberate bug in read leases causes a stale read, in a world that passes without the bug."""
-    with broken(name):
-        seed = next(
-            seed for seed in range(12, 40) if "stale read" in [p.kind for p in run(seed, leased(seed)).problems]
-        )
-    assert [] == run(seed, leased(seed)).problems
+    plan = assert_caught(name, leased, by="stale read", first_seed=12)
+    assert [] == run(plan.seed, plan).problems
 
 
 @pytest.mark.slow

@@ -3,10 +3,11 @@
 import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
-from tests.simulation.faults.plan import FIRST_SPLIT_SEED, draw_plan
+from tests.simulation.faults.plan import FIRST_SPLIT_SEED, Plan, draw_plan
 from tests.simulation.run import run
+from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import splitting_with
-from tests.simulation.zoo import BUGS, broken
+from tests.simulation.zoo import BUGS
 from tests.simulation.zoo_run import SPECIAL_PLANS
 
 CAUGHT_BY = {
@@ -39,8 +40,6 @@ CAUGHT_BY = {
 }
 """For each broken split, the first seed that is known to catch it, and the invariant that it violates."""
 CAUGHT_IN_CI = ("lost_change_not_compared", "open_before_close", "session_write_routed_by_slot", "closed_shard_scanned")
-SEEDS_MAX = 30
-"""How many seeds are tried from the known one on, because any change of the product changes the schedules."""
 
 
 @pytest.mark.parametrize(
@@ -55,18 +54,18 @@ SEEDS_MAX = 30
 )
 def test_splits_keep_the_invariants_of_each_feature(seed: int, features: tuple[str, ...]) -> None:
     """Shards are split under faults that are aimed at the steps of a split, and no invariant is violated."""
-    verdict = run(seed, splitting_with(seed, *features))
-    assert [] == verdict.problems
-    assert "split step: closed" in verdict.tally
+    assert_passes_with({"split step: closed"}, lambda each: splitting_with(each, *features), first_seed=seed)
 
 
 @pytest.mark.long
 def test_calls_on_all_shards_end_and_replay() -> None:
     """Backups, flushes, counts and range deletes complete beside splits. The backup's thread leaves the trace the same."""
-    verdict, again = (run(2, splitting_with(2, "backup", "flush", "range")) for _ in range(2))
-    assert [] == verdict.problems
-    assert {"backups", "flushes", "counts", "range deletes", "split step: closed"} <= verdict.tally.keys()
-    assert verdict.trace_hash == again.trace_hash
+
+    def draw(seed: int) -> Plan:
+        return splitting_with(seed, "backup", "flush", "range")
+
+    assert_passes_with({"backups", "flushes", "counts", "range deletes", "split step: closed"}, draw, first_seed=2)
+    assert run(2, draw(2)).trace_hash == run(2, draw(2)).trace_hash
 
 
 @pytest.mark.interpreted
@@ -76,10 +75,8 @@ def test_calls_on_all_shards_end_and_replay() -> None:
 )
 def test_a_broken_split_is_caught(name: str) -> None:
     """Each deliberate bug in splits violates its invariant within a few seeds."""
-    (first, kind), draw = CAUGHT_BY[name], SPECIAL_PLANS[BUGS[name].habitat]
-    with broken(name):
-        seeds = range(first, first + SEEDS_MAX)
-        assert any(kind == problem.kind for seed in seeds for problem in run(seed, draw(seed)).problems)
+    first, kind = CAUGHT_BY[name]
+    assert_caught(name, SPECIAL_PLANS[BUGS[name].habitat], by=kind, first_seed=first)
 
 
 def test_only_fresh_seeds_split_shards() -> None:
