@@ -133,6 +133,17 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 
 ##@ More tests
 
+# make check-long CHECKS="zoo sim"    runs only these
+# make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
+# The benchmarks, soak and mutants are left out, because a person must judge their results.
+CHECKS := test-long oldest newest test-release wheels redis-suites zoo sim fuzz jepsen flips power-cuts test-deploy
+OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
+OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
+OPTIONS_jepsen = NODES=5 $(OPTIONS_sim)
+
+check-long: ## Run the checks that CI leaves out, and list those that failed (hours; needs root).
+	@env -u MAKEFLAGS -u MINUTES scripts/run_targets.sh build/check-long $(foreach each,$(CHECKS),"$(each) $(OPTIONS_$(each))")
+
 test-native: NATIVE := 1
 test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a short fault run, on the compiled build.
 	@for each in $(EXAMPLES_NODE:/.installed=); do [ ! -d $$each ] || ln -sfnT $(CURDIR)/$$each $(NATIVE_TREE)/$$each; done
