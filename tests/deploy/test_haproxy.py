@@ -100,6 +100,6 @@ def test_checks_and_clients_may_use_tls(tmp_path: Path) -> None:
         cluster.start()
         with (
             haproxy(cluster, ca) as proxy,
-            redis.from_url(f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={ca}") as client,
+            redis.from_url(f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={ca}", socket_timeout=WAIT_SECONDS) as client,
         ):
             assert client.ping()

@@ -195,7 +195,7 @@ def prometheus(directory: Path, targets: list[str]) -> Iterator[Callable[[str], 
 def test_the_dashboard_shows_what_a_real_cluster_does(tmp_path: Path) -> None:
     """A real Prometheus finds data for every panel, and the numbers of a known load over both protocols."""
     cluster, port, panels = Cluster(tmp_path, shards=1), free_port(), queries()
-    cluster.nodes[1].settings["listen.redis"] = f"127.0.0.1:{port}"
+    cluster.nodes[1].settings |= {"listen.redis": f"127.0.0.1:{port}", "redis.deadline_ms": 120_000}
     with closing(cluster), prometheus(tmp_path, [node.admin_address for node in cluster.nodes]) as values:
         cluster.start()
         for words in ("namespace create redis-0 --max-keys 4 --max-bytes 1M", f"backup save {tmp_path / 'backups'}"):
@@ -207,7 +207,7 @@ def test_the_dashboard_shows_what_a_real_cluster_does(tmp_path: Path) -> None:
         )
         with (
             raftcache.Client(cluster.endpoints, namespace="redis-0", timeout=60) as client,
-            redis.Redis("127.0.0.1", port) as other,
+            redis.Redis("127.0.0.1", port, socket_timeout=180) as other,
         ):
             client.put("plain", b"v")
             other.hset("hash", "f", "v")

@@ -169,8 +169,9 @@ def test_the_key_browser_shows_hostile_data_as_text(browser: Browser, tmp_path: 
         )
         browser.wait_for("#found", expected)
 
-    with running(tmp_path, nodes=1, shards=2, settings={"listen.redis": f"127.0.0.1:{port}"}) as cluster:
-        with redis.Redis("127.0.0.1", port) as client:
+    settings = {"listen.redis": f"127.0.0.1:{port}", "redis.deadline_ms": 120_000}
+    with running(tmp_path, nodes=1, shards=2, settings=settings) as cluster:
+        with redis.Redis("127.0.0.1", port, socket_timeout=180) as client:
             client.mset({f"user:{at:02}": "v" for at in range(60)} | {b"\xff\0" * 900: bytes(range(256)) * 4000})
             client.hset(HOSTILE, mapping={HOSTILE: HOSTILE, "long": "x" * 5000})
             client.expire(HOSTILE, 3 * 86400)

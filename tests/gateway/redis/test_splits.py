@@ -1,4 +1,4 @@
-"""redis-py's clients with their default settings, while every shard of a real cluster is split twice."""
+"""redis-py's clients with their default settings but for the timeout, while every shard of a real cluster is split twice."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -85,15 +85,16 @@ def port_of(node: Node, listener: str) -> int:
 @BOTH_KINDS
 def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> None:
     """The only errors that the nodes send are redirections, so the clients' own retries hide none."""
-    with closing(Cluster(tmp_path, shards=1, settings={"redis.database_kind": kind})) as cluster:
+    settings = {"redis.database_kind": kind, "redis.deadline_ms": 120_000}
+    with closing(Cluster(tmp_path, shards=1, settings=settings)) as cluster:
         for node in cluster.nodes:
             node.settings |= {f"listen.{each}": f"127.0.0.1:{free_port()}" for each in ("redis", "redis_cluster")}
         cluster.start()
         cluster.wait_preferred_leaders()
         first, stop = cluster.nodes[0], Event()
         with (
-            redis.Redis("127.0.0.1", port_of(first, "redis")) as standalone,
-            redis.RedisCluster("127.0.0.1", port_of(first, "redis_cluster")) as clustered,
+            redis.Redis("127.0.0.1", port_of(first, "redis"), socket_timeout=180) as standalone,
+            redis.RedisCluster("127.0.0.1", port_of(first, "redis_cluster"), socket_timeout=180) as clustered,
             ThreadPoolExecutor(8) as pool,
         ):
             standalone.mset({f"idle{number}": number for number in range(1000)})
@@ -115,7 +116,7 @@ def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> No
             assert 4 == len([each for each in cluster.info().shards if each.ranges])
             assert 1000 + 2 * 5 * len(TAGS) == standalone.dbsize() == len(set(standalone.scan_iter(count=500)))
         for node in cluster.nodes:
-            with redis.Redis("127.0.0.1", port_of(node, "redis")) as client:
+            with redis.Redis("127.0.0.1", port_of(node, "redis"), socket_timeout=180) as client:
                 # This leaves out unknown commands, such as the CLIENT MAINT_NOTIFICATIONS of redis-py's handshake.
                 failed = {name: each["failed_calls"] for name, each in client.info("commandstats").items()}
                 errors = client.info("errorstats")

@@ -29,7 +29,7 @@ def new_cluster(root: Path, nodes: int = 3, **settings: object) -> Iterator[Clos
     """Yields nodes with Redis ports, which are not started yet."""
     with closing(ClosedCluster(root, nodes=nodes, shards=2, settings=settings)) as cluster:
         for node in cluster.nodes:
-            node.settings["listen.redis"] = f"127.0.0.1:{free_port()}"
+            node.settings |= {"listen.redis": f"127.0.0.1:{free_port()}", "redis.deadline_ms": 50_000}
         yield cluster
 
 

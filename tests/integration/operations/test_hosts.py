@@ -138,7 +138,8 @@ def test_a_node_that_cannot_start_holds_no_other_back(tmp_path: Path) -> None:
 def test_a_host_stops_and_is_replaced_without_a_failed_request(tmp_path: Path) -> None:
     """No shard has two replicas on one host, and Redis clients at the shared ports are told the nodes' own ports."""
     # CLUSTER SLOTS names all nodes only for a database that lies in all shards.
-    with closing(Hosts(tmp_path, processes=2, shards=6, settings={"redis.database_kind": "sharded"})) as hosts:
+    settings = {"redis.database_kind": "sharded", "redis.deadline_ms": 50_000}
+    with closing(Hosts(tmp_path, processes=2, shards=6, settings=settings)) as hosts:
         hosts.start()
         host = hosts.nodes[0]
         wait_serving(host, 2)

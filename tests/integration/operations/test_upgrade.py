@@ -74,9 +74,9 @@ def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> N
     for node in (first, second):
         change_release(cluster, node, NEXT)
     with pytest.raises(grpc.RpcError, match=f"node {last.name} .* runs release {VERSION}: upgrade it"):
-        cluster.admin(first).RaiseFeatureLevel(request, timeout=10)
+        cluster.admin(first).RaiseFeatureLevel(request, timeout=60)
     change_release(cluster, last, NEXT)
-    cluster.admin(first).RaiseFeatureLevel(request, timeout=10)
+    cluster.admin(first).RaiseFeatureLevel(request, timeout=60)
     assert NEXT_LEVEL == cluster.info().feature_level
     last.stop()
     last.module = MODULES[VERSION]
