@@ -12,6 +12,8 @@ SHELL := /bin/bash
 .DELETE_ON_ERROR:
 MAKEFLAGS += --no-builtin-rules --no-print-directory
 .PHONY: $(shell grep -oE '^[a-z][a-z-]*:' Makefile | tr -d :)
+# Many containers set this. Every test run and every node would then compile the changed modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 VENV := .venv
 BIN := $(VENV)/bin

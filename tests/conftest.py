@@ -13,7 +13,7 @@ import gc
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -34,8 +34,8 @@ if settings().derandomize:
     # ran before in the same worker, and would change with every edit of the product. No setting turns that off.
     providers._get_local_constants = lambda: providers._local_constants
 
-# With the default of 700, the garbage collector takes a quarter of the time in which the tests are collected.
-gc.set_threshold(100_000)
+# Collecting the tests leaves almost no garbage. `pytest_runtestloop` switches the garbage collector on again.
+gc.disable()
 
 TOP = Path(__file__).parents[1]
 STARTS_PROCESSES = (
@@ -64,6 +64,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason="it replaces code that this build compiles"))
         if _starts_processes(item):
             item.add_marker(pytest.mark.xdist_group("processes"))
+        elif {"slow", "long", "xdist_group"}.isdisjoint(mark.name for mark in item.iter_markers()):
+            # Only one worker then sets up the module's fixtures. Besides, xdist visits every group after each test.
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
     items.sort(key=_starts_processes, reverse=True)
     yield
 
@@ -73,12 +76,24 @@ def pytest_report_header() -> str:
     return f"raftcache: the {BUILD} build"
 
 
-def pytest_collection_finish() -> None:
-    """Freezes the collected tests, so that the garbage collector does not scan thousands of long-lived objects again
-    and again.
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Lets one worker at a time import a test module. Rewriting its assertions is most of the cost of collecting it, and
+    the other worker then finds the result in `__pycache__`.
     """
-    gc.collect()
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop() -> None:
+    """Starts the garbage collector, and keeps it from scanning the modules and the collected tests again and again."""
     gc.freeze()
+    gc.set_threshold(100_000)
+    gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)
