@@ -20,13 +20,17 @@ import errno
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from random import Random
 
-from raftcache.storage.fs.disk import Buffer, parent_of
+from raftcache.storage.fs import disk as real_disk
+from raftcache.storage.fs.disk import Buffer
 
 PAGE_BYTES = 4096
 SECTOR_BYTES = 512
 _ZERO_PAGE = bytes(PAGE_BYTES)
+# Listing or syncing a directory asks for the parent of every name.
+parent_of = lru_cache(4096)(real_disk.parent_of)
 
 
 class SimulatedCrash(Exception):
@@ -82,7 +86,9 @@ class _Inode:
         return found
 
     def write_back(self, number: int) -> None:
-        self.durable[number] = bytes(self.dirty.pop(number))
+        page = self.dirty.pop(number)
+        # Most pages of a log are zeros, and they share their memory.
+        self.durable[number] = _ZERO_PAGE if page == _ZERO_PAGE else bytes(page)
         # A write-back beyond the durable size extends that size, as in ext4.
         self.durable_size = max(self.durable_size, min(self.size, (number + 1) * PAGE_BYTES))
 
