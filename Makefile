@@ -263,7 +263,7 @@ zoo: setup ## Check that the simulator catches each deliberate bug.
 # make mutants MUTANTS="raftcache.raft.quorum.*"    tries only these; all take hours, and an interrupted run goes on where it was
 mutants: setup ## Check that the tests notice small changes of the code (mutmut).
 	@$(PIP) install --require-hashes -r requirements/mutants.txt
-	HYPOTHESIS_PROFILE=quick $(BIN)/mutmut run $(patsubst %,'%',$(MUTANTS))
+	$(BIN)/mutmut run $(patsubst %,'%',$(MUTANTS))
 	@$(BIN)/mutmut results | grep -v ': not checked$$' || true
 
 ##@ Measure

@@ -4,7 +4,7 @@ import itertools
 from dataclasses import replace
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.catalog.changes.membership import (
@@ -210,7 +210,6 @@ def test_node_with_replicas_is_not_forgotten() -> None:
     assert made is without_node(made, NodeId(77))
 
 
-@settings(max_examples=100, deadline=None)
 @given(
     voters=st.sets(st.integers(1, 7), min_size=1),
     live=st.sets(st.integers(1, 7)),

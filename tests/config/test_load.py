@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from raftcache.config import Config, load, parse_assignment
 from raftcache.errors import ConfigError
+from tests.framework.properties import CHARACTERS, scaled
 
 Write = Callable[[str], Path]
 
@@ -169,8 +170,8 @@ def test_an_assignment_without_a_section_is_told_the_section() -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=150, deadline=None)
-@given(st.text(max_size=60))
+@settings(max_examples=scaled(150))
+@given(st.text(CHARACTERS, max_size=60))
 def test_no_text_in_a_file_does_anything_but_load_or_be_refused(
     tmp_path_factory: pytest.TempPathFactory, text: str
 ) -> None:

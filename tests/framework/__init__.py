@@ -19,6 +19,7 @@ Support for the tests of one part:
 - `auth`: users, roles and logins, and an authorizer whose table a test changes.
 - `deploy_tools`: the paths of `deploy/`, and a way to run its linters.
 - `documents`: runs the code blocks of a document.
+- `properties`: the alphabet of property tests, and their number of examples.
 - `sources`: the project's own files, for the tests that check its rules.
 - `spans`: a tracer that records its spans.
 """

@@ -18,6 +18,7 @@ from raftcache.raft.configuration import (
     voters_of,
 )
 from raftcache.raft.messages import Configuration
+from tests.framework.properties import scaled
 
 IDS = range(1, 7)
 THREE = Configuration(voters=(ReplicaId(1), ReplicaId(2), ReplicaId(3)))
@@ -57,7 +58,7 @@ def relevant(current: Configuration, change: ConfigurationChange) -> Configurati
     )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200))
 @given(configurations(), changes())
 def test_a_change_ends_where_single_steps_would(current: Configuration, change: ConfigurationChange) -> None:
     """After a simple or joint change, each named replica has its new role and all others keep theirs."""
@@ -81,7 +82,6 @@ def test_a_change_ends_where_single_steps_would(current: Configuration, change: 
     assert Configuration(voters=tuple(sorted(voters)), learners=tuple(sorted(learners))) == after
 
 
-@settings(max_examples=100, deadline=None)
 @given(configurations(), changes())
 def test_bytes_of_a_configuration_round_trip(current: Configuration, change: ConfigurationChange) -> None:
     """What is decoded is what was encoded, joint or not."""
@@ -93,7 +93,6 @@ def test_bytes_of_a_configuration_round_trip(current: Configuration, change: Con
     assert after == decode_configuration(encode_configuration(after))
 
 
-@settings(max_examples=100, deadline=None)
 @given(configurations(), st.data())
 def test_damaged_bytes_are_refused_or_another_legal_configuration(current: Configuration, data: st.DataObject) -> None:
     """Cut or changed bytes raise an operating error, never anything else."""

@@ -8,6 +8,7 @@ from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft import log as log_module
 from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import Configuration, LogEntry, SnapshotMeta
+from tests.framework.properties import scaled
 from tests.framework.raft.memory_storage import Storage, entry
 
 VOTERS = Configuration(voters=(ReplicaId(1),))
@@ -117,7 +118,7 @@ OPERATIONS = st.one_of(
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200))
 @given(st.lists(OPERATIONS, min_size=20, max_size=60), st.sampled_from([2, 1 << 20]))
 def test_what_the_log_calls_durable_survives_any_crash(operations: list[tuple[object, ...]], recent_max: int) -> None:
     """After any order of appends, truncations, snapshots and late writes, the log matches a model and its durable part

@@ -12,6 +12,7 @@ from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import Configuration, HardState, SnapshotMeta
 from raftcache.raft.progress import Inflights, Progress, ProgressState
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
+from tests.framework.properties import scaled
 from tests.framework.raft.cluster import Checkpoint, Image, MemoryLog, entry, ids
 from tests.framework.raft.invariants import is_quorum
 
@@ -61,7 +62,7 @@ def test_conflict_hint_skips_terms(terms: tuple[int, ...], index: int, term: int
 
 
 @given(st.lists(st.integers(1, 5), max_size=8), st.integers(1, 9), st.integers(1, 6))
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=scaled(80))
 def test_conflict_hint_equals_its_definition(steps: list[int], index: int, term: int) -> None:
     """For random logs, the conflict hint equals that of a naive search."""
     terms = sorted(steps)
@@ -207,7 +208,7 @@ class LogModel(RuleBasedStateMachine):
             assert self.log.durable == self.log.last_index
 
 
-LogModel.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+LogModel.TestCase.settings = settings(max_examples=scaled(60), stateful_step_count=30)
 TestLogAgainstLists = LogModel.TestCase
 
 
@@ -296,7 +297,7 @@ def test_probing_after_a_snapshot_starts_behind_it() -> None:
 @given(
     st.lists(st.one_of(st.tuples(st.just("add"), st.integers(1, 40)), st.tuples(st.just("free"), st.integers(0, 60))))
 )
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=scaled(80))
 def test_window_equals_a_plain_list(steps: list[tuple[str, int]]) -> None:
     """The window's count and bytes agree with a plain list of its messages."""
     window = Inflights(messages_max=4, bytes_max=100)
@@ -321,7 +322,6 @@ HALVES = st.sets(st.integers(1, 7), max_size=5)
 
 
 @given(HALVES.filter(bool), HALVES, st.dictionaries(st.integers(1, 7), st.integers(0, 9)))
-@settings(max_examples=100, deadline=None)
 def test_committed_index_is_the_largest_that_a_quorum_has(
     voters: set[int], outgoing: set[int], acknowledged: dict[int, int]
 ) -> None:
@@ -337,7 +337,6 @@ def test_committed_index_is_the_largest_that_a_quorum_has(
 
 
 @given(HALVES.filter(bool), HALVES, st.dictionaries(st.integers(1, 7), st.booleans()))
-@settings(max_examples=100, deadline=None)
 def test_vote_is_decided_exactly_when_the_missing_cannot_change_it(
     voters: set[int], outgoing: set[int], votes: dict[int, bool]
 ) -> None:

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache.ids import ReplicaId
 from raftcache.raft.quorum import UNBOUNDED, VoteResult, joint_index, joint_vote, majority_index, majority_vote
+from tests.framework.properties import scaled
 
 INDEXES = st.lists(st.integers(0, 12), max_size=7)
 VOTERS = st.lists(st.integers(1, 7).map(ReplicaId), max_size=7, unique=True)
@@ -25,14 +26,13 @@ def naive_index(acknowledged: Sequence[int]) -> int:
     )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200))
 @given(INDEXES)
 def test_majority_index_is_what_more_than_half_have_reached(acknowledged: list[int]) -> None:
     """`majority_index` agrees with naive counting for every group size."""
     assert naive_index(acknowledged) == majority_index(acknowledged)
 
 
-@settings(max_examples=100, deadline=None)
 @given(INDEXES, INDEXES)
 def test_joint_index_needs_both_halves(incoming: list[int], outgoing: list[int]) -> None:
     """Neither half alone can commit, and an empty half asks for nothing."""
@@ -40,7 +40,7 @@ def test_joint_index_needs_both_halves(incoming: list[int], outgoing: list[int])
     assert majority_index(incoming) == joint_index(incoming, [])
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200))
 @given(VOTERS, VOTES)
 def test_election_is_decided_exactly_when_the_missing_votes_cannot_change_it(
     voters: list[ReplicaId], votes: dict[ReplicaId, bool]

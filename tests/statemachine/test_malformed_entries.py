@@ -17,6 +17,7 @@ from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Failure, OptimisticCommit, Put
 from tests.framework.fakes.records import MemoryRecords
+from tests.framework.properties import scaled
 from tests.framework.statemachine.shard import Shard
 from tests.framework.statemachine.strategies import COMMANDS, damaged
 
@@ -50,7 +51,7 @@ def outcome(data: bytes) -> object:
 
 
 @given(st.binary(max_size=80), st.sampled_from([None, 0, 1, 1, 1, 2]))
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_random_bytes_stop_or_apply_alike_on_every_replica(data: bytes, version: int | None) -> None:
     """An entry of random bytes has one of the declared outcomes, and the same one on two replicas."""
     if version is not None:
@@ -60,7 +61,7 @@ def test_random_bytes_stop_or_apply_alike_on_every_replica(data: bytes, version:
 
 @pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=4), st.data())
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_damaged_and_invalid_batches_stop_or_apply_alike(commands: list[Command], draw: st.DataObject) -> None:
     """A batch of arbitrary commands, intact or damaged, has one of the declared outcomes, and the same one on two
     replicas.

@@ -6,7 +6,7 @@ keeps every reply of a session for ever, and knows no slots, hashes or records.
 
 from dataclasses import dataclass, field, replace
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.statemachine.model.limits import KvLimits
@@ -240,7 +240,6 @@ ENTRIES = st.lists(
 
 
 @given(ENTRIES)
-@settings(max_examples=100)
 def test_the_machine_agrees_with_its_model(
     entries: list[tuple[list[tuple[Operation, SessionStamp | None]], str]],
 ) -> None:

@@ -47,6 +47,7 @@ from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
+from tests.framework.properties import scaled
 from tests.framework.statemachine.collections import StoredCollection, check_pages
 from tests.framework.statemachine.leases import LeasingShard, guard, reason_of
 from tests.framework.statemachine.shard import TERM
@@ -173,7 +174,7 @@ def test_pages_go_with_their_collection() -> None:
     assert 0 == upper.machine.record_count
 
 
-@settings(max_examples=25)
+@settings(max_examples=scaled(25))
 @given(st.integers(0, 12), st.integers(0, 12), st.integers(0, 40), st.integers(1, SLOT_COUNT - 1))
 def test_shares_of_the_children_never_exceed_the_parents(low: int, high: int, keys_max: int, at: int) -> None:
     """Rounding loses at most one unit, and each child may keep what it holds unless the parent was over its share."""

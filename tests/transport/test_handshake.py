@@ -28,6 +28,7 @@ from raftcache.transport.handshake import (
     encode_refusal,
     same_cluster,
 )
+from tests.framework.properties import CHARACTERS
 
 MINE = PeerIdentity(ClusterId(70), NodeId(1), 5, ("127.0.0.1", 7401), 8 << 20)
 THEIRS = PeerIdentity(ClusterId(70), NodeId(2), 3, ("127.0.0.1", 7411), 8 << 20)
@@ -38,7 +39,7 @@ identities = st.builds(
     cluster=st.integers(0, 2**63 - 1).map(ClusterId),
     node=st.integers(1, 2**63 - 1).map(NodeId),
     incarnation=st.integers(0, 2**63 - 1),
-    address=st.tuples(st.text(max_size=60), st.integers(0, 65535)),
+    address=st.tuples(st.text(CHARACTERS, max_size=60), st.integers(0, 65535)),
     frame_bytes_max=st.integers(0, 2**32 - 1),
 )
 

@@ -68,6 +68,7 @@ from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 from raftcache.statemachine.operations.internal.split import NamespaceTotals
 from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION
+from tests.framework.properties import CHARACTERS
 
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
@@ -189,7 +190,7 @@ RESULTS: st.SearchStrategy[Result] = (
     | st.builds(ScanResult, REVISIONS, st.lists(ENTRIES, max_size=3), U64, st.booleans(), KEYS)
     | st.builds(TransactionResult, REVISIONS, st.booleans(), st.lists(SIMPLE_RESULTS, max_size=3))
     | st.builds(SessionResult, REVISIONS, U64)
-    | st.builds(Failure, st.text(max_size=20), st.text(max_size=40))
+    | st.builds(Failure, st.text(CHARACTERS, max_size=20), st.text(CHARACTERS, max_size=40))
 )
 
 

@@ -28,6 +28,7 @@ from raftcache.net.http2.stream import (
     TrailersReceived,
 )
 from tests.framework.network.raw_http2_client import request_fields
+from tests.framework.properties import scaled
 
 SHAPE = RequestTemplate(request_fields())
 INTERNAL_ERROR, NO_ERROR, CANCEL, REFUSED = 2, 0, 8, 7
@@ -79,7 +80,7 @@ def outline(events: list[Http2Event]) -> dict[int, tuple[Fields, bytes, Fields |
     st.integers(1, 200_000),
     st.integers(1, 200_000),
 )
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40))
 def test_both_roles_carry_bodies_of_any_size_through_any_windows(
     bodies: list[tuple[bytes, bytes]], of_client: int, of_server: int
 ) -> None:
@@ -115,7 +116,7 @@ def test_both_roles_carry_bodies_of_any_size_through_any_windows(
 
 
 @given(st.lists(st.binary(max_size=30_000), min_size=1, max_size=4), st.integers(0, 100_000))
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=scaled(30))
 def test_h2_as_a_server_takes_our_requests_and_we_take_its_responses(bodies: list[bytes], window: int) -> None:
     """With `h2` as the server and any windows, requests and responses arrive whole."""
     client = Http2ClientConnection(Http2Limits(), 0)
@@ -411,7 +412,7 @@ responses = st.sampled_from(
 
 
 @pytest.mark.slow
-@settings(max_examples=400)
+@settings(max_examples=scaled(400))
 @given(st.lists(st.one_of(any_frame, responses, st.binary(max_size=30)), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], is_settled: bool) -> None:
     """On arbitrary bytes the client never raises, ends each stream at most once, and reports no refusal that was not

@@ -17,6 +17,7 @@ from raftcache.net.http2.grpc_wire import ErrorStatus, percent_encode, trailers_
 from raftcache.net.http2.grpc_wire import parse_request_head as head_of_request
 from raftcache.net.http2.headers import validate_request
 from raftcache.net.http2.hpack import Fields, HeaderList
+from tests.framework.properties import CHARACTERS
 
 GOOD = ResponseHead(None, False)
 
@@ -42,7 +43,7 @@ def test_our_server_understands_the_head(ms: int | None) -> None:
     )
 
 
-@given(st.integers(1, 16), st.text(), st.binary(max_size=100))
+@given(st.integers(1, 16), st.text(CHARACTERS), st.binary(max_size=100))
 def test_a_status_arrives_as_it_was_sent(code: int, message: str, details: bytes) -> None:
     """A status round-trips through trailers with any message and details."""
     sent = ErrorStatus(code, message.encode("utf-8", "replace").decode(), details)

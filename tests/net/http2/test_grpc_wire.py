@@ -21,6 +21,7 @@ from raftcache.net.http2.grpc_wire import (
 from raftcache.net.http2.headers import validate_trailers
 from raftcache.net.http2.hpack import Fields, HeaderList
 from tests.framework.network.raw_http2_client import request_fields
+from tests.framework.properties import CHARACTERS
 
 
 def head_of(*more: tuple[bytes, bytes], fields: Fields | None = None) -> grpc_wire.RequestHead:
@@ -73,7 +74,7 @@ def test_metadata_is_parsed() -> None:
     assert {"x": "2", "a-bin": b"\0\xff", "b-bin": b"\0\xff", "c-bin": b"\0\xff"} == grpc_wire.metadata_of(fields)
 
 
-@given(st.text())
+@given(st.text(CHARACTERS))
 def test_messages_of_statuses_are_percent_encoded(message: str) -> None:
     """A status message is printable ASCII on the wire and decodes to the original text, with lone surrogates
     escaped.

@@ -13,6 +13,7 @@ from raftcache.net.http2 import huffman
 from raftcache.net.http2.errors import HpackError
 from raftcache.net.http2.hpack import Fields, HeaderList, HpackDecoder, HpackEncoder
 from raftcache.net.http2.hpack_static import STATIC_TABLE
+from tests.framework.properties import scaled
 
 names = st.sampled_from([b":path", b":method", b"te", b"user-agent", b"authorization", b"x-a", b"grpc-timeout"])
 values = st.one_of(st.sampled_from([b"POST", b"trailers", b"", b"1S"]), st.binary(max_size=40), st.just(b"v" * 1_500))
@@ -93,7 +94,7 @@ def test_we_decode_what_the_oracle_encodes(lists: list[Fields], is_huffman: bool
         assert fields == ours.decode(theirs.encode(fields, huffman=is_huffman)).fields
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(st.lists(st.binary(min_size=1, max_size=60), max_size=4))
 def test_any_bytes_are_decoded_alike_or_refused_by_both(blocks: list[bytes]) -> None:
     """Any bytes are decoded as by the `hpack` package or refused by both, except that overlong integers are refused

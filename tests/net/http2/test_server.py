@@ -18,6 +18,7 @@ from raftcache.net.http2.sender import ResponseTemplate
 from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import ConnectionEnded, DataReceived, HeadersReceived, Http2Event, StreamReset
 from tests.framework.network.raw_http2_client import request_fields
+from tests.framework.properties import scaled
 
 
 class Pair:
@@ -58,7 +59,7 @@ class Pair:
 
 
 @given(st.lists(st.binary(max_size=40_000), min_size=1, max_size=5), st.integers(0, 200_000))
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40))
 def test_responses_of_any_size_arrive_through_any_window(bodies: list[bytes], window: int) -> None:
     """With `h2` as the client and any windows, every response arrives whole."""
     pair = Pair(INITIAL_WINDOW_SIZE=window)
@@ -145,7 +146,7 @@ any_frame = st.builds(frames.frame, kinds, st.integers(0, 255), st.integers(0, 7
 
 
 @pytest.mark.slow
-@settings(max_examples=400)
+@settings(max_examples=scaled(400))
 @given(st.lists(st.one_of(any_frame, st.binary(max_size=30), st.just(requests()[24:])), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], has_preface: bool) -> None:
     """On arbitrary bytes the server never raises, at worst ends the connection, and keeps its state consistent with its

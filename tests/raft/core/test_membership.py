@@ -28,6 +28,7 @@ from raftcache.raft.messages import (
     VoteReply,
 )
 from raftcache.raft.progress import ProgressState
+from tests.framework.properties import scaled
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, entry, ids, only
 
 ONE, TWO, THREE, FOUR, FIVE = ids(1, 2, 3, 4, 5)
@@ -460,7 +461,7 @@ CHANGES = st.lists(
 )
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=scaled(80))
 @given(CHANGES)
 def test_random_changes_agree_with_a_set_model(sequence: list[tuple[set[int], set[int], set[int]]]) -> None:
     """Random simple and joint changes agree with a model of sets, and every configuration survives encoding and
@@ -488,7 +489,7 @@ def test_random_changes_agree_with_a_set_model(sequence: list[tuple[set[int], se
         configuration = after
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(60))
 @given(st.sets(st.integers(1, 7), min_size=1), st.sets(st.integers(1, 7), min_size=1))
 def test_joint_change_and_single_steps_end_the_same(start: set[int], end: set[int]) -> None:
     """One joint change gives the same configuration as adding and removing the voters one at a time."""

@@ -1,7 +1,7 @@
 """The leader's view of a follower: progress states, the in-flight window, and responses in any order."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.ids import Index
@@ -21,7 +21,6 @@ def replicating(match: int, *, messages_max: int = 4, bytes_max: int = 100) -> P
     return follower
 
 
-@settings(max_examples=100, deadline=None)
 @given(
     st.integers(1, 4),
     st.integers(1, 30),
@@ -94,7 +93,6 @@ def test_replicate_runs_ahead_until_the_window_is_full() -> None:
     assert not follower.is_paused()
 
 
-@settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 12), st.integers(0, 12)), max_size=30))
 def test_responses_in_any_order_keep_match_below_next(steps: list[tuple[bool, int, int]]) -> None:
     """Acknowledgements and refusals, old or new, never move `match` back nor `next` to or below it."""

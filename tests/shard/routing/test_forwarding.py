@@ -36,6 +36,7 @@ from raftcache.statemachine.operations import (
     SessionStamp,
     WriteResult,
 )
+from tests.framework.properties import CHARACTERS, scaled
 
 SHARD = ShardId(3)
 MS = 1_000_000
@@ -70,12 +71,11 @@ results: st.SearchStrategy[Result | RaftCacheError] = st.one_of(
     st.builds(WriteResult, st.just(Revision(4)), previous=st.none() | entries),
     st.builds(GetResult, st.just(Revision(4)), st.none() | entries),
     st.builds(ScanResult, st.just(Revision(4)), st.lists(entries, max_size=3)),
-    st.builds(NotLeader, st.text(max_size=20)),
-    st.builds(OutcomeUnknown, st.text(max_size=20)),
+    st.builds(NotLeader, st.text(CHARACTERS, max_size=20)),
+    st.builds(OutcomeUnknown, st.text(CHARACTERS, max_size=20)),
 )
 
 
-@settings(max_examples=100, deadline=None)
 @given(sent=requests, now_ns=st.integers(0, 10**12))
 def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> None:
     """Forwarded requests round-trip, except that the token becomes the position and the deadline the remaining time."""
@@ -96,7 +96,6 @@ def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> 
         assert 0 <= left_ns - (after.deadline_ns - 10**15) < MS
 
 
-@settings(max_examples=100, deadline=None)
 @given(outcomes=st.lists(results, max_size=6), order=st.randoms(use_true_random=False))
 def test_replies_find_their_requests_in_whatever_order_they_came(
     outcomes: list[Result | RaftCacheError], order: object
@@ -116,7 +115,7 @@ def test_replies_find_their_requests_in_whatever_order_they_came(
 
 
 @pytest.mark.slow
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200))
 @given(data=st.data())
 def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -> None:
     """Decoding a damaged payload raises nothing but `ValueError` or `UnsupportedVersion`."""

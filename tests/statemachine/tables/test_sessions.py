@@ -1,7 +1,7 @@
 """A write under a session is applied once, whatever is sent twice, and sessions stay bounded."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, UnsupportedVersion
@@ -426,7 +426,6 @@ def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @given(st.data())
-@settings(max_examples=100, deadline=None)
 def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: st.DataObject) -> None:
     """Applying a run of session puts together gives the same replies and records as applying them one by one."""
     replies_max = data.draw(st.sampled_from([5, 12]))

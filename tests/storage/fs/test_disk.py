@@ -20,6 +20,7 @@ from raftcache.storage.fs.disk import (
     zero_fill,
 )
 from tests.framework.fakes.disk import PAGE_BYTES, SECTOR_BYTES, SimulatedCrash, SimulatedDisk
+from tests.framework.properties import scaled
 
 
 @pytest.fixture(params=["os", "simulated"])
@@ -191,7 +192,7 @@ def test_unsynced_pages_are_kept_in_any_subset_and_torn_between_sectors() -> Non
     assert torn > 10
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(seed=st.integers(0, 2**32))
 def test_an_atomic_replacement_is_old_or_new_at_every_crash(seed: int) -> None:
     """`write_file_atomically` interrupted anywhere leaves the old content or the new, and the new once it returned."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import lmdb
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
@@ -50,7 +50,6 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=100)
 @given(steps=STEPS)
 def test_records_behave_as_an_ordered_dict(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[str, bytes, bytes | None]]

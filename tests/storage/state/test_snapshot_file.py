@@ -12,6 +12,7 @@ from raftcache.storage.fs.mirrored import seal
 from raftcache.storage.state.digest import DIGEST_BLOCK_BYTES, BlockDigest
 from raftcache.storage.state.manifest import Checkpoint
 from raftcache.storage.state.snapshot_file import HEADER_BYTES_MAX, HEADER_LENGTH, SnapshotStreamParser
+from tests.framework.properties import scaled
 
 HEADER = Checkpoint("f", b"root", Index(7), Term(2), b"members", 5, "63")
 
@@ -37,7 +38,7 @@ def test_header_with_any_flipped_bit_is_refused() -> None:
             parser.complete()
 
 
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 @given(
     size=st.integers(1, 3 * DIGEST_BLOCK_BYTES),
     cuts=st.lists(st.floats(0, 1), max_size=5),
@@ -68,7 +69,7 @@ def test_digest_tells_swapped_blocks_apart() -> None:
     assert digest_of(first + second) != digest_of(second + first)
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(data=st.binary(max_size=600), cuts=st.lists(st.floats(0, 1), max_size=8))
 def test_stream_parser_separates_header_and_state_at_any_chunking(data: bytes, cuts: list[float]) -> None:
     """The stream parser separates header and state wherever the chunks end, also inside the header."""

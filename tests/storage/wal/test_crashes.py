@@ -11,6 +11,7 @@ from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import HardState
 from raftcache.storage.wal.segmented_log import LARGE_SYNC_BYTES, WalConfig
 from tests.framework.fakes.disk import SimulatedCrash
+from tests.framework.properties import scaled
 from tests.framework.storage.log_model import Workload, disk_of, entries, simulated_machine, write
 
 
@@ -40,14 +41,14 @@ def run_with_crashes(seed: int, *, steps: int, crashes: int, power_cut: bool = F
 
 
 @pytest.mark.slow
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(seed=st.integers(0, 2**32))
 def test_a_crash_at_any_operation_leaves_the_synced_log_and_at_most_a_prefix_of_the_rest(seed: int) -> None:
     """Random writes, random page loss, random crashes: each recovery equals the synced state plus whole writes in order."""
     run_with_crashes(seed, steps=40, crashes=6)
 
 
-@settings(max_examples=20)
+@settings(max_examples=scaled(20))
 @given(seed=st.integers(0, 2**32))
 def test_a_power_cut_leaves_everything_that_was_synced(seed: int) -> None:
     """With nothing un-synced surviving, the recovered log still has all that was synced."""

@@ -18,6 +18,7 @@ from raftcache.storage.wal.format import (
     encode_segment_header,
 )
 from tests.framework.fakes.disk import SimulatedCrash
+from tests.framework.properties import scaled
 from tests.framework.storage.damaged_logs import used_bytes
 from tests.framework.storage.log_model import (
     CLUSTER,
@@ -52,7 +53,7 @@ def filled_machine(seed: int) -> Machine:
 
 
 @pytest.mark.slow
-@settings(max_examples=150)
+@settings(max_examples=scaled(150))
 @given(
     seed=st.integers(0, 7), place=st.floats(0, 1, exclude_max=True), bit=st.integers(0, 7), which=st.floats(0, 0.999)
 )
@@ -67,7 +68,7 @@ def test_any_flipped_bit_before_the_watermark_is_found(seed: int, place: float, 
     assert path in damaged_files(machine)
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(seed=st.integers(0, 7), where=st.randoms(use_true_random=False))
 def test_damage_anywhere_gives_the_log_or_a_floor_never_a_silently_shorter_log(seed: int, where: Random) -> None:
     """After zeroed or copied pages and truncated or swapped files, the log is complete or knows that it lacks

@@ -14,6 +14,7 @@ from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.wal.format import WalPosition
 from raftcache.storage.wal.hard_state import RESERVE_BYTES, HardStateFiles, hard_state_paths
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
+from tests.framework.properties import scaled
 from tests.framework.storage.log_model import CLUSTER, NODE, fatal
 
 R1, R2 = ReplicaId(1), ReplicaId(2)
@@ -70,7 +71,7 @@ def test_what_was_saved_is_there_after_a_restart(disk_and_directory: tuple[Disk,
     assert files.repaired == []
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(copy=st.integers(0, 1), offset=st.integers(0, 83), bit=st.integers(0, 7))
 def test_one_damaged_copy_is_repaired_from_the_other(copy: int, offset: int, bit: int) -> None:
     """Any flipped bit in either copy: the other one is used, and the damaged one is whole again afterwards."""

@@ -18,6 +18,7 @@ from raftcache.storage.wal.commit_hints import COMMIT_HINTS_FILE, save_commit_hi
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.wal import Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedFile
+from tests.framework.properties import scaled
 from tests.framework.storage.log_model import (
     CLUSTER,
     NODE,
@@ -502,7 +503,7 @@ def test_the_cluster_may_become_known_later() -> None:
     machine.open(cluster=ClusterId(11)).close()
 
 
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 @given(seed=st.integers(0, 2**32))
 def test_any_sequence_of_writes_reads_back_as_the_model(seed: int) -> None:
     """Random appends, overwrites, compactions, snapshots, removals and restarts agree with a list, read in any way."""

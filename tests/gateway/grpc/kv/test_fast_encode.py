@@ -20,6 +20,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.v1 import kv_pb2
+from tests.framework.properties import CHARACTERS
 
 NUMBERS = st.one_of(st.sampled_from([0, 1, 127, 128, 16_383, 16_384, 2**63, 2**64 - 1]), st.integers(0, 2**64 - 1))
 ENTRIES = st.builds(
@@ -38,7 +39,11 @@ RESULTS = st.one_of(
     st.tuples(st.just(Put(b"key", b"")), st.builds(WriteResult, NUMBERS, st.booleans())),
 )
 REPLIES = st.tuples(
-    RESULTS, st.integers(0, 2**32 - 1), NUMBERS, NUMBERS, st.none() | st.builds(LeaderHint, st.text(), NUMBERS)
+    RESULTS,
+    st.integers(0, 2**32 - 1),
+    NUMBERS,
+    NUMBERS,
+    st.none() | st.builds(LeaderHint, st.text(CHARACTERS), NUMBERS),
 )
 
 
@@ -70,7 +75,7 @@ def test_a_reply_is_what_the_library_writes(
     NUMBERS,
     st.integers(1, 2**40),
     st.integers(1, 300),
-    st.none() | st.builds(LeaderHint, st.text(), NUMBERS),
+    st.none() | st.builds(LeaderHint, st.text(CHARACTERS), NUMBERS),
 )
 @example(1, 1, 100, 200, None)
 @example(1, 1, 16_380, 10, None)

@@ -12,9 +12,10 @@ from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, keys_in, pages_of, put_item
 from tests.framework.gateway.memory_node import MemoryNode
+from tests.framework.properties import scaled
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(
     st.sets(st.binary(min_size=1, max_size=3), max_size=80),
     st.binary(max_size=2),
