@@ -43,6 +43,7 @@ def directory(data: Path, seed: int) -> dict[Path, bytes]:
     return contents(data)
 
 
+@pytest.mark.slow
 def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
     """Every way meets every part; no other file changes, no place undoes another, and a repair is seen."""
     old, sound = directory(tmp_path, 1), directory(tmp_path, 2)

@@ -98,6 +98,7 @@ def test_program_with_an_old_password_delays_nobody(bench: Bench) -> None:
     assert ("ada", True) == bench.results[-1]
 
 
+@pytest.mark.slow
 def test_made_up_names_cost_no_hash_and_clear_no_record(bench: Bench) -> None:
     """They are refused after a timer, like a wrong password."""
     for number in range(7):

@@ -195,6 +195,7 @@ def address() -> Iterator[str]:
     server.stop(None).wait()
 
 
+@pytest.mark.slow
 def test_every_call_to_a_grpcio_server_gets_a_response(address: str) -> None:
     """Each call gets its status, although the calls carry more data than any window holds."""
     bodies = itertools.islice(itertools.cycle((0, framed(b"x" * size)) for size in (1, 100, 20_000, 70_000)), 200)
@@ -204,6 +205,7 @@ def test_every_call_to_a_grpcio_server_gets_a_response(address: str) -> None:
     assert 200 == len(result.latencies_ns)
 
 
+@pytest.mark.slow
 def test_refusals_of_a_grpcio_server_are_counted_by_status(address: str) -> None:
     """Refusals are counted by status, here 11 (OUT_OF_RANGE), and only successes have a latency."""
     bodies = ((0, framed(b"x" if number % 2 else b"")) for number in range(40))
@@ -212,6 +214,7 @@ def test_refusals_of_a_grpcio_server_are_counted_by_status(address: str) -> None
     assert (20, 20, 20) == (result.succeeded, result.failed, len(result.latencies_ns))
 
 
+@pytest.mark.slow
 def test_a_stream_to_a_grpcio_server_gets_all_its_responses(address: str) -> None:
     """Each message gets a response, and the stream then ends without an error."""
     bodies = ((0, framed(b"m" * number)) for number in range(1, 101))

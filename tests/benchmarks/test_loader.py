@@ -53,6 +53,7 @@ def test_a_closed_loop_ends_with_its_requests(address: str) -> None:
     assert set(result.responses) < {b"%d" % number for number in range(50)}
 
 
+@pytest.mark.slow
 def test_loads_beside_each_other_are_told_apart(address: str) -> None:
     """Concurrent loads each count their own statuses."""
     shares = [ConcurrentLoad(address, ECHO, requests(20), 4), ConcurrentLoad(address, REFUSE, requests(10), 4)]
@@ -61,6 +62,7 @@ def test_loads_beside_each_other_are_told_apart(address: str) -> None:
     assert {grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]: 10} == bad.statuses
 
 
+@pytest.mark.slow
 def test_an_open_loop_sends_all_that_fell_due(address: str) -> None:
     """An open loop sends every call that falls due, and records its response and how late it was sent."""
     result, late_us = run_open(address, ECHO, itertools.repeat((0, framed(b"x"))), rate=2000, seconds=0.05)

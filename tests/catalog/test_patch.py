@@ -151,6 +151,7 @@ def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
     assert last == read_metadata(node.disk, DATA)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 400], ids=["patch", "whole"])
 def test_power_cut_leaves_the_old_copy_or_the_new_one(count: int) -> None:
     """A power cut at any step of saving the metadata leaves the old version or the new one."""

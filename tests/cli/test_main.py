@@ -144,6 +144,7 @@ def test_unwritable_output_is_a_failure_in_one_line(arguments: list[str]) -> Non
     assert 1 == done.stderr.count("\n"), done.stderr
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_ends_the_command_silently() -> None:
     """A command whose reader exits early, as in `raftcache config sample | head -1`, prints no error."""
     line = f"{sys.executable} -m raftcache.cli config sample | head -1"
@@ -176,6 +177,7 @@ print(*sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_a_command_for_keys_or_status_imports_what_it_needs() -> None:
     """Commands for keys and status import only what they need, and nothing that is specific to Unix."""
     done = subprocess.run([sys.executable, "-c", ONE_COMMAND], capture_output=True, text=True, check=False)

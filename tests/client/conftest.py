@@ -18,9 +18,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield found
 
 
-@pytest.fixture(params=TRANSPORTS)
+@pytest.fixture(params=[each if each == "http2" else pytest.param(each, marks=pytest.mark.slow) for each in TRANSPORTS])
 def transport(request: pytest.FixtureRequest) -> Transport:
-    """Runs the test once with each transport."""
+    """Runs the test once with each transport. `make test` runs only the default one."""
     return cast(Transport, request.param)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed, DeadlineExceeded
-from raftcache.client.model.options import Transport
+from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.errors import CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
@@ -31,6 +31,7 @@ def name() -> str:
     return uuid.uuid4().hex[:12]
 
 
+@pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_what_is_written_is_read(rc: Any, name: str) -> None:
     """An entry tells value, version and revisions; an absent key is None; an empty value is a value."""
     assert await rc.get(name) is None
@@ -173,6 +174,7 @@ async def test_the_cluster_tells_its_layout(rc: Any, cluster: Cluster) -> None:
     assert pong.seconds > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sessions", [False, True])
 def test_a_client_may_go_through_one_endpoint(
     cluster: Cluster, name: str, sessions: bool, transport: Transport
@@ -188,6 +190,7 @@ def test_a_client_may_go_through_one_endpoint(
         assert {cluster.nodes[0].address} == endpoints_of(rc)
 
 
+@pytest.mark.slow
 def test_threads_share_a_client(client: Client, name: str) -> None:
     """Threads share one client, and every increment counts once."""
 
@@ -202,6 +205,7 @@ def test_threads_share_a_client(client: Client, name: str) -> None:
     assert b"200" == entry.value
 
 
+@pytest.mark.slow
 async def test_tasks_share_a_client(cluster: Cluster, name: str, transport: Transport) -> None:
     """Tasks share one client, also with more concurrent writes than the session window allows."""
     async with (

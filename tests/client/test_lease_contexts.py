@@ -45,6 +45,7 @@ def exclusive(client: Any, kind: str, name: str) -> Any:
     return client.lock(name, **options) if kind == "lock" else client.election(name).campaign("me", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "campaign"])
 @pytest.mark.parametrize("decorated", [False, True])
 def test_threads_that_share_an_object_take_turns(client: Client, name: str, kind: str, decorated: bool) -> None:
@@ -67,6 +68,7 @@ def test_threads_that_share_an_object_take_turns(client: Client, name: str, kind
     assert (CALLERS + 1, None) == (len(set(tokens)), client.lock_holder(name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "campaign"])
 @pytest.mark.parametrize("decorated", [False, True])
 async def test_tasks_that_share_an_object_take_turns(rc: AsyncClient, name: str, kind: str, decorated: bool) -> None:

@@ -75,6 +75,7 @@ def test_a_watcher_sees_the_keys_of_a_lease_and_nothing_of_its_lock(client: Clie
     assert events[2].revision == events[3].revision
 
 
+@pytest.mark.slow
 def test_threads_take_turns(client: Client, name: str) -> None:
     """Threads that share a lock lose no update, and the fencing tokens rise."""
     tokens = []
@@ -167,6 +168,7 @@ def test_the_lease_commands_work(cluster: Cluster, name: str) -> None:
             assert expected == typed(cluster, "lease", *words, lease).exit_code
 
 
+@pytest.mark.slow
 def test_each_namespace_has_its_own_locks(cluster: Cluster, client: Client, name: str) -> None:
     """The client and the command line take locks in their namespace, and a locked program inherits it."""
     assert ExitCode.OK == typed(cluster, "namespace", "create", "locked").exit_code
@@ -177,6 +179,7 @@ def test_each_namespace_has_its_own_locks(cluster: Cluster, client: Client, name
             assert ExitCode.PRECONDITION == typed(cluster, "lock", name, "--namespace", "locked", *program).exit_code
 
 
+@pytest.mark.slow
 def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str) -> None:
     """The command returns the program's exit code and releases the lock."""
     assert (
@@ -191,6 +194,7 @@ def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str
             assert expected == typed(cluster, "put", name, "v", "--guard", f"{name}:{token}").exit_code
 
 
+@pytest.mark.slow
 def test_a_program_is_killed_when_its_lock_is_lost(cluster: Cluster, name: str) -> None:
     """A program is killed when its lock is lost, even if it ignores SIGTERM."""
     program = (

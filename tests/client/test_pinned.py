@@ -49,6 +49,7 @@ def test_a_client_uses_any_keys_of_a_pinned_namespace_together(cluster: Cluster)
         assert {located["shard"]} == {client.shard_map().shard_of(key).shard for key in KEYS}
 
 
+@pytest.mark.slow
 async def test_a_client_follows_a_namespace_that_is_created_anew(cluster: Cluster) -> None:
     """Its writes find the session of the right shard, whichever kind the namespace had when it last looked."""
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="anew") as client:
@@ -62,6 +63,7 @@ async def test_a_client_follows_a_namespace_that_is_created_anew(cluster: Cluste
             await client.txn(then=[ops.delete(key) for key in KEYS])
 
 
+@pytest.mark.slow
 def test_a_miss_in_the_default_namespace_hints_at_the_redis_database(cluster: Cluster) -> None:
     """The hint comes only once that exists. It is pinned by default, and has keys under their own names."""
     assert "redis-0" not in command(cluster, "get", "hinted", code=ExitCode.NOT_FOUND).stderr
@@ -71,6 +73,7 @@ def test_a_miss_in_the_default_namespace_hints_at_the_redis_database(cluster: Cl
     assert "here" == command(cluster, "get", "hinted", "--namespace=redis-0").stdout
 
 
+@pytest.mark.slow
 def test_a_redis_database_may_be_created_sharded(cluster: Cluster) -> None:
     """It stays so when the command is repeated without a kind, and the other kind is refused."""
     command(cluster, "namespace", "create", "redis-7", "--sharded")
@@ -80,6 +83,7 @@ def test_a_redis_database_may_be_created_sharded(cluster: Cluster) -> None:
     assert "sharded" == json.loads(command(cluster, "namespace", "show", "redis-7", "-o", "json").stdout)["kind"]
 
 
+@pytest.mark.slow
 def test_a_connected_client_follows_a_conversion(cluster: Cluster) -> None:
     """Its reads and writes reach the keys in their new slots. Values and TTLs stay."""
     command(cluster, "namespace", "create", "redis-8", "--sharded")

@@ -98,6 +98,7 @@ async def test_every_operation_has_its_own_outcome_with_asyncio(
             await (await pipeline.get(key))
 
 
+@pytest.mark.slow
 def test_threads_share_a_pipeline(client: Client, name: str) -> None:
     """Threads share one pipeline, and block while its window is full."""
     with client.pipeline(window=10) as pipeline:
@@ -166,6 +167,7 @@ async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, t
         assert [] == [one.get_name() for one in asyncio.all_tasks() if one.get_name().startswith("raftcache-pipeline")]
 
 
+@pytest.mark.slow
 async def test_requests_for_another_cluster_are_refused(
     cluster: Cluster, name: str, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ async def test_a_prefix_is_deleted_with_progress(rc: Any) -> None:
     assert await rc.random_key()
 
 
+@pytest.mark.slow
 def test_a_range_delete_that_stops_halfway_says_so(cluster: Cluster) -> None:
     """A range delete that stops halfway raises an indefinite error, and a second one deletes the rest."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
@@ -70,6 +71,7 @@ def test_a_range_delete_outlasts_a_leader_and_is_watched(cluster: Cluster) -> No
         assert () == info.keys
 
 
+@pytest.mark.slow
 def test_ranges_and_cached_results_stay_in_their_namespace(cluster: Cluster) -> None:
     """Deleting every key of one leaves the default namespace alone."""
 

@@ -85,6 +85,7 @@ def test_the_position_is_exact_after_each_revision(client: Client, name: str) ->
         position = watch.position
 
 
+@pytest.mark.slow
 def test_fragments_are_put_together(client: Client, name: str) -> None:
     """A revision that is larger than one response is reassembled from its fragments."""
     with client.watch(prefix=f"{{{name}}}") as watch:
@@ -115,6 +116,7 @@ def test_mistakes_are_named(client: Client) -> None:
         next(client.watch("a"))
 
 
+@pytest.mark.slow
 def test_a_watch_outlives_its_node(cluster: Cluster, name: str) -> None:
     """After kill -9 of its node a watch resumes on another, and delivers each write made meanwhile once."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, rc.watch(name) as watch:

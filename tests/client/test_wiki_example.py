@@ -63,6 +63,7 @@ def test_a_session_holds_in_every_copy_until_logout(wikis: list[str]) -> None:
     assert 401 == ask(wikis[0], "/pages/a", "x", cookie).status
 
 
+@pytest.mark.slow
 def test_a_page_is_rendered_once_for_each_edit(wikis: list[str]) -> None:
     """A page is rendered once per edit, as the timestamp in its footer shows."""
     cookie = log_in(wikis[0], "grace")
@@ -74,6 +75,7 @@ def test_a_page_is_rendered_once_for_each_edit(wikis: list[str]) -> None:
         assert f"<p>{shown} (grace)</p>" in page
 
 
+@pytest.mark.slow
 def test_concurrent_edits_are_limited_and_none_is_lost(wikis: list[str]) -> None:
     """Ten edits pass the rate limit that both processes share, and the lock keeps all ten."""
     cookie = log_in(wikis[0], "edsger")

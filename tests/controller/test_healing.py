@@ -139,6 +139,7 @@ def test_a_stopped_replica_is_rebuilt_after_heal_after(spares: int, stopped: int
     assert b"v" == result.entry.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "stopped", "reason"), [("heal off", [3], "is off"), ("heal on", [2, 3], "no majority")]
 )

@@ -210,6 +210,7 @@ def test_a_drain_spreads_the_leaderships() -> None:
     assert [0, 6, 6] == [sum(nodes[node].leads(shard) for shard in shards) for node in (1, 2, 3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unwilling", "taker"), [(2, 3), (3, 2)])
 def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, taker: int) -> None:
     """If one voter refuses a drained node's leadership, the other one takes it."""
@@ -233,6 +234,7 @@ def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
         nodes[3].clock.advance_ns(STALLED_MS * 1_000_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [DrainSpec((FIRST,)), DecommissionSpec((NodeId(3),))])
 def test_a_job_unquiesces_the_groups_that_it_needs(spec: JobSpec) -> None:
     """A job completes on a quiesced shard without any client request."""

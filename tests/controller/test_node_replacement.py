@@ -71,6 +71,7 @@ def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: InProcess
     assert [] == nodes[1].observer.of("address_taken")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "realm"), [("other", ""), ("n3", "staging")])
 def test_stranger_at_a_members_address_is_left_alone(nodes: InProcessCluster, name: str, realm: str) -> None:
     """A node with another name or realm at a member's address does not replace that member."""
@@ -134,6 +135,7 @@ def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: InProcessClust
     until_members(nodes, nodes[1], nodes[2], second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [False, True])
 def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: InProcessCluster, late: bool) -> None:
     """A node that ran on an empty mount point gets its place back when its disk returns, during or after the
@@ -153,6 +155,7 @@ def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: InProc
     assert "n3" == nodes[1].engine.metadata.nodes[old.node].name
 
 
+@pytest.mark.slow
 def test_one_call_replaces_a_node_with_many_shards() -> None:
     """A dry run changes nothing, a repeated call nothing more, and the status says what is left."""
     shards = DEFAULTS.jobs_moves_max + 1
@@ -205,6 +208,7 @@ def test_node_with_the_same_shards_is_no_successor(nodes: InProcessCluster) -> N
         administer(nodes, nodes[1].administration.node_replace([nodes[3].node], nodes[2].address))
 
 
+@pytest.mark.slow
 def test_replacements_that_would_wait_for_ever_are_refused(nodes: InProcessCluster) -> None:
     """A second successor for one node, and one successor for two replicas of a shard, are refused."""
     first, second, asked = nodes.add(), nodes.add(), nodes[1].administration

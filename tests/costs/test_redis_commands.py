@@ -307,6 +307,7 @@ def test_every_shape_of_collection_is_handled_in_short_steps(collection_servers:
         assert {} == too_costly(collection_servers, with_collections(collection_servers, again))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_script_pauses_within_a_long_command(collection_servers: RedisServers) -> None:
     """A command that a script calls is done in the same steps as one that a client sends."""
@@ -347,6 +348,7 @@ def test_the_longest_deletes_are_done_in_short_steps() -> None:
     assert {} == too_costly(servers, delete_loads(SIZES))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.usefixtures("scaled")
 def test_a_node_that_never_pauses_is_found() -> None:
@@ -355,6 +357,7 @@ def test_a_node_that_never_pauses_is_found() -> None:
     assert cost_of(one_node(turn_ns=10**9), load).calls > CALLS_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_reply_that_is_not_metered_is_found(servers: RedisServers, monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary for the memory: no limit sees the size of a reply."""

@@ -30,6 +30,7 @@ def test_the_dockerfile_satisfies_hadolint() -> None:
     run(BIN / "hadolint", "--config", DEPLOY / ".hadolint.yaml", DEPLOY / "Dockerfile")
 
 
+@pytest.mark.slow
 def test_yaml_satisfies_yamllint() -> None:
     """The YAML files pass yamllint without warnings."""
     run(
@@ -44,6 +45,7 @@ def test_yaml_satisfies_yamllint() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["raftcache.service", "raftcache-backup.service"])
 def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     """`systemd-analyze verify` knows every directive; only the path of the program is ours to replace."""
@@ -101,6 +103,7 @@ def test_the_unit_can_use_files_that_the_operator_gives_to_its_user() -> None:
     assert set() == {"DynamicUser", "LoadCredential"} & unit.keys()
 
 
+@pytest.mark.slow
 def test_wrong_settings_are_not_tried_again(tmp_path: Path) -> None:
     """systemd restarts `serve` after every failure except the exit status for invalid settings."""
     settings = tmp_path / "raftcache.toml"

@@ -247,6 +247,7 @@ def test_unknown_session_is_refused(kv: kv_pb2_grpc.KvServiceStub) -> None:
     assert not kv.Get(kv_pb2.GetRequest(key=b"stamped"), timeout=60).HasField("entry")
 
 
+@pytest.mark.slow
 def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_grpc.KvServiceStub, node: Node) -> None:
     """Requests beyond the in-flight limit get a definite OVERLOADED that names the setting and its value."""
     operations = [put(b"flood/%d" % number) for number in range(3 * IN_FLIGHT_MAX)]

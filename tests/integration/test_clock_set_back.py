@@ -99,6 +99,7 @@ def test_shard_time_does_not_fall_when_a_node_restarts_with_its_clock_set_back()
     assert before_ms <= after_ms <= before_ms + 20_000
 
 
+@pytest.mark.slow
 def test_shard_time_does_not_jump_to_the_clock_of_the_next_leader() -> None:
     """Nodes whose clocks lie a day behind and a day ahead take over in turn: the shard's time neither falls nor leaps."""
     shard = Shard(nodes=3)

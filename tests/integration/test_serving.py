@@ -47,6 +47,7 @@ def health(cluster: Cluster, node: Node, name: str = "") -> int:
     return status
 
 
+@pytest.mark.slow
 def test_metrics_are_what_prometheus_reads(cluster: Cluster) -> None:
     """Every metric of the table is there under its name and type, and the numbers are those of this cluster."""
     node = cluster.leader_of(1)
@@ -68,6 +69,7 @@ def test_metrics_are_what_prometheus_reads(cluster: Cluster) -> None:
     assert node.metric("raftcache_wal_fsync_duration_seconds_count") > 0
 
 
+@pytest.mark.slow
 def test_healthy_node_is_ready_in_every_way(cluster: Cluster) -> None:
     """/livez and /readyz are 200, and gRPC health says so of all names."""
     for node in cluster.nodes:

@@ -91,6 +91,7 @@ def test_revocation_holds_within_two_seconds_though_no_push_arrives() -> None:
     assert "UNAUTHENTICATED" == cluster.outcome()
 
 
+@pytest.mark.slow
 def test_node_that_is_cut_off_says_so_and_refuses_after_its_grace_period() -> None:
     """It serves again once it reaches the catalog."""
     cluster = Cluster()
@@ -158,6 +159,7 @@ def test_node_that_was_away_when_access_control_was_switched_on_learns_it_before
     assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
 
 
+@pytest.mark.slow
 def test_node_that_lost_its_metadata_does_not_trust_an_older_copy() -> None:
     """Its catalog replica or a stale peer may give it one with access control off; a restart changes nothing."""
     cluster = Cluster()
@@ -176,6 +178,7 @@ def test_node_that_lost_its_metadata_does_not_trust_an_older_copy() -> None:
     assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
 
 
+@pytest.mark.slow
 def test_node_that_starts_over_stays_closed_until_it_is_in_a_cluster_again() -> None:
     """The quarantined files say whether access control was on, and unreadable ones count as a yes."""
     cluster = Cluster()

@@ -14,6 +14,7 @@ def unmet(node: InProcessNode) -> list[str]:
     return [check.name for check in readiness_checks(node.server, draining=False) if not check.ok]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
 @pytest.mark.parametrize("resource", ["disk_free", "memory_free"])
 @pytest.mark.parametrize("share", [2, 100], ids=["below its reserve", "nearly used up"])

@@ -22,6 +22,7 @@ def test_no_damage_makes_a_leader_lack_what_is_committed(replicas: int, entries_
     assert steps > 1_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entries_by_term", [(1, 1, 1), pytest.param((2, 1, 1), marks=pytest.mark.long)])
 def test_damage_at_different_places_ends_in_an_election(entries_by_term: tuple[int, ...]) -> None:
     """Damage at the same place does not."""

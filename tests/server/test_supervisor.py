@@ -55,22 +55,26 @@ def test_a_stalled_node_is_ended() -> None:
         assert -signal.SIGALRM == node.wait()
 
 
+@pytest.mark.slow
 def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Path) -> None:
     """The host reports that it is ready with the other one."""
     done = supervise(tmp_path, f"[ $0 = 2 ] && {SERVES}", prelude="supervisor.STALL_SECONDS = 0.1")
     assert "host_started" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_host_whose_nodes_end_before_they_listen_has_failed(tmp_path: Path) -> None:
     """A host fails if its nodes exit before they listen, whatever their exit code and their output."""
     assert "failed" == supervise(tmp_path, "yes raftcache.ready | head -n 100000").stdout
 
 
+@pytest.mark.slow
 def test_a_node_that_ignores_the_stop_is_killed(tmp_path: Path) -> None:
     """A node that ignores the stop signal is killed, and the host does not report a clean stop."""
     assert "failed" == supervise(tmp_path, f"trap '' TERM; {SERVES}", prelude="supervisor.STOP_SECONDS = 0").stdout
 
 
+@pytest.mark.slow
 def test_all_children_that_have_ended_are_collected_at_one_signal(tmp_path: Path) -> None:
     """Here an unknown child has ended before the nodes. The kernel also merges the signals of children that end together."""
     zombie = "os.waitid(os.P_PID, os.posix_spawn('/bin/sh', ['sh', '-c', ''], {}), os.WEXITED | os.WNOWAIT)"

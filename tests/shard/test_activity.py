@@ -32,6 +32,7 @@ def test_redis_reads_count_once_and_writes_do_not(kind: str) -> None:
     assert b"keyspace_hits:9\r\nkeyspace_misses:3" in wire.call("INFO stats")
 
 
+@pytest.mark.slow
 def test_removed_keys_count_once_whoever_leads_or_restarts() -> None:
     """Followers apply the same entries, and a restarted node applies them again."""
     nodes = InProcessCluster()

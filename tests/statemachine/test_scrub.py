@@ -34,6 +34,7 @@ def audit_all(machine: StateMachine, between: Callable[[], object] = lambda: Non
     pytest.fail("the pass does not end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_writes_beside_the_pass_are_no_damage(seed: int) -> None:
     """The scrub reports no damage for concurrent writes, before or behind its cursor, in memory or half stored."""
@@ -68,6 +69,7 @@ def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
     audit_all(shard.machine, lambda: shard.run(*[Put(b"z%09d" % shard.machine.revision + key, b"") for key in KEYS]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "finding"),
     [

@@ -82,6 +82,7 @@ def test_a_second_process_is_refused_and_told_the_holder(place: tuple[Disk, str]
     again.close()
 
 
+@pytest.mark.slow
 def test_the_lock_holds_between_processes(tmp_path: Path) -> None:
     """Another process on the same directory is refused as well."""
     directory = open_directory((OsDisk(), f"{tmp_path}/data"), 41)

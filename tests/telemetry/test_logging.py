@@ -178,6 +178,7 @@ def test_a_stream_that_fails_does_not_stop_the_node() -> None:
     assert 1 == log.logging.lost
 
 
+@pytest.mark.slow
 def test_a_log_that_nobody_reads_costs_lines_and_no_time() -> None:
     """Logging never blocks on its reader; dropped lines are counted and reported when reading resumes."""
     taking = threading.Event()

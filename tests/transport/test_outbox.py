@@ -1,5 +1,7 @@
 """A link's outbox: which messages are sent first, which wait, and which are dropped."""
 
+import pytest
+
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Message, VoteReply
 from raftcache.transport.codec import decode_section
@@ -43,6 +45,7 @@ def test_one_flush_of_small_messages_is_one_frame() -> None:
     assert outbox.is_empty()
 
 
+@pytest.mark.slow
 def test_heartbeats_leave_before_the_appends_that_came_earlier() -> None:
     """Heartbeats go in the first frame of every write, even if 64 MiB of appends are waiting."""
     outbox = Outbox(bulk_bytes_max=80 * MIB)
@@ -94,6 +97,7 @@ def test_append_larger_than_the_lane_passes_alone() -> None:
     assert not outbox.add_message(ShardId(1), append(2, 10))
 
 
+@pytest.mark.slow
 def test_full_urgent_lane_drops() -> None:
     """The urgent lane drops votes and acknowledgements beyond `URGENT_BYTES_MAX`."""
     outbox = Outbox()

@@ -119,6 +119,7 @@ async def test_newer_link_replaces_the_older() -> None:
 # --- Bounds -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_heartbeats_overtake_appends_when_a_stopped_peer_reads_again() -> None:
     """When a peer with 64 MiB of waiting appends reads again, its heartbeats arrive after only a few of them."""
     reading = asyncio.Event()

@@ -238,6 +238,7 @@ async def test_snapshot_sender_checks_certificates_too(directory: Path, stranger
         assert "does not trust the other node's certificate" in one.reported("snapshot_not_sent")[0]
 
 
+@pytest.mark.slow
 async def test_reloaded_certificates_count_for_new_connections(directory: Path, strangers: Path) -> None:
     """After certificates are reloaded, existing links stay up and new connections need the new authority."""
     async with rig() as net:

@@ -33,6 +33,7 @@ def check(metadata: ClusterMetadata, spec: JobSpec, free_bytes: dict[int, int]) 
     check_disk_space(before=metadata, after=submit(metadata, spec), space=SpaceUsage(free_bytes, SIZES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dry_run", [False, True])
 @pytest.mark.parametrize("lack", ["disk_free", "memory_free"])
 @pytest.mark.parametrize("command", ["decommission", "move", "add", "replace"])

@@ -87,6 +87,7 @@ def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
     nodes.until(lambda: not unmet(), "readiness")
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted replica applies a long log in pages and declines to lead meanwhile, and `status` delays the next

@@ -47,6 +47,7 @@ def save(location: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     BackupArchive(str(location), "one").save_states(records, cluster=1, settings={}, auth=AuthTable(), now_ms=0)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @BOTH_KINDS
 def test_collections_survive_an_interrupted_restore(

@@ -118,6 +118,7 @@ def test_values_come_back_with_their_ttls_and_limits(
     assert "later" == command(cluster, "get", MANY[0], "--namespace", "hot").stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["default", "queue"])
 def test_collections_come_back_whole(cluster: Cluster, name: str) -> None:
     """A backup has the keys of the default namespace before their pages, and those of a pinned one after them."""
@@ -147,6 +148,7 @@ def test_a_refused_value_fails_the_restore(cluster: Cluster, monkeypatch: pytest
     assert before == namespaces(cluster)
 
 
+@pytest.mark.slow
 def test_a_lost_response_doubles_no_element(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node fails after it has extended a list, so the restore starts again in another temporary namespace."""
     before, write = namespaces(cluster), NamespaceCommands.write
@@ -164,6 +166,7 @@ def test_a_lost_response_doubles_no_element(cluster: Cluster, monkeypatch: pytes
     assert {*before, "again"} == set(namespaces(cluster))
 
 
+@pytest.mark.slow
 def test_an_outage_during_plain_values_is_retried(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A batch returns its errors, which must not count as the refusal of a key."""
     before = namespaces(cluster)
@@ -172,6 +175,7 @@ def test_an_outage_during_plain_values_is_retried(cluster: Cluster, monkeypatch:
     assert before == namespaces(cluster)
 
 
+@pytest.mark.slow
 def test_sigterm_leaves_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The temporary namespace has no quota, so it must not outlive a job that is stopped."""
 
@@ -185,6 +189,7 @@ def test_sigterm_leaves_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatc
     assert before == namespaces(cluster)
 
 
+@pytest.mark.slow
 def test_a_damaged_save_is_never_the_newest_backup(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,6 +199,7 @@ def test_a_damaged_save_is_never_the_newest_backup(
     assert [] == BackupArchive.all_in(str(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_name_that_is_taken_meanwhile_stays_with_its_owner(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A Redis client creates a database with its first write, which the restore must not replace."""
     before, request = namespaces(cluster), admin_pb2.CreateNamespaceRequest(name="redis-9")

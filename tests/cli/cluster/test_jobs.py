@@ -61,6 +61,7 @@ def test_a_command_with_a_job_id_succeeds_again_when_its_node_is_gone(run: Run, 
     assert ("decommission n4", "done", "old") == (last["what"], last["state"], last["reason"])
 
 
+@pytest.mark.slow
 def test_a_stuck_job_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -> None:
     """A command that waits for the job then reports that it is not done."""
     nodes.hold_snapshots = True
@@ -75,6 +76,7 @@ def test_a_stuck_job_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -
     assert ExitCode.NOT_FOUND == run("jobs", "cancel", "9").exit_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("host", "names"), [("g", ["a"]), ("g", ["a", "b"]), ("h", ["a", "n4", "n2"])])
 def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
     run: Run, nodes: InProcessCluster, host: str, names: list[str]
@@ -98,6 +100,7 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
     assert {1, 3, 5, *(each.node for each in fresh)} == fresh[-1].engine.metadata.nodes.keys()
 
 
+@pytest.mark.slow
 def test_a_terminal_gets_a_bar(run: Run, nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a terminal, a job's progress is a bar on one line."""
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda stream: stream is sys.stderr)
@@ -106,6 +109,7 @@ def test_a_terminal_gets_a_bar(run: Run, nodes: InProcessCluster, monkeypatch: p
     assert (True, False) == ("\rjob 2 [##########----------] 1/2 " in told, "\n" in told)
 
 
+@pytest.mark.slow
 def test_labels_and_states_are_listed(run: Run, nodes: InProcessCluster) -> None:
     """A name that is a node's and another node's host is refused."""
     run("node", "drain", "h", "--wait")

@@ -33,6 +33,7 @@ def test_dry_run_says_where_the_keys_halve_and_changes_nothing(nodes: InProcessC
     assert {} == nodes[1].engine.metadata.jobs
 
 
+@pytest.mark.slow
 def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> None:
     """The command submits one job however often it is given, with its job id also after the split."""
     command = "shard", "split", "1", "--job-id", "once", "--reason", "too hot", "-o", "json"
@@ -48,6 +49,7 @@ def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> No
     assert "too hot; its slots went to shards 2 and 3" in run("jobs", "history").stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [

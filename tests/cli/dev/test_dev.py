@@ -37,6 +37,7 @@ def test_put_get_and_status_need_no_endpoints(cluster: Shell) -> None:
     assert b"" == cluster("get", "nobody", status=ExitCode.NOT_FOUND)
 
 
+@pytest.mark.slow
 def test_a_value_goes_through_pipes_byte_by_byte(cluster: Shell, tmp_path: Path) -> None:
     """A value passes unchanged from standard input or a file to a pipe, and binary keys work in base64."""
     cluster.process("put", "blob", stdin=BINARY)

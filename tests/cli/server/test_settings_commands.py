@@ -61,6 +61,7 @@ def test_the_sample_is_a_file_that_passes_the_check(run: Run, tmp_path: Path) ->
     assert ExitCode.OK == run("config", "check", str(path)).exit_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", ["client", "peer"])
 def test_certificates_are_read_by_the_check_and_wrong_ones_are_wrong_settings(
     run: Run, shell: Shell, tmp_path: Path, port: str

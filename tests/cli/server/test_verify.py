@@ -71,6 +71,7 @@ def test_sound_directory_is_left_as_it_is(run: Run, data: Path) -> None:
     assert [True, True] == [each["checkpoint"] == each["reaches"] == each["log_end"] for each in found["replicas"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("patterns", "verdict"),
     [

@@ -142,6 +142,7 @@ def test_the_admin_call_runs_only_commands_on_keys(endpoints: str, commands: lis
             NamespaceCommands(admin, "redis-5").write([[b"SADD", b"s", b"1"]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [b"k", b"{tag}k", b"a{}b", b"open{", b"x" * 500 + b"{tag}"])
 def test_a_temporary_key_has_the_slot_and_the_prefix_of_its_key(key: bytes) -> None:
     """So it can be renamed in a sharded namespace, by a user with rights on a prefix."""
@@ -315,6 +316,7 @@ def test_commands_in_the_default_namespace_point_to_the_redis_databases(endpoint
     assert "redis-0" not in output_of(endpoints, "scan") + output_of(endpoints, "export")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mebibytes", [2, 5])
 def test_an_import_names_the_limit_that_a_large_value_needs(space: Space, mebibytes: int) -> None:
     """That holds also for a value that exceeds the limit on a whole request."""

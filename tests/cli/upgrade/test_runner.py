@@ -158,6 +158,7 @@ def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[st
     assert said in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["--dry-run"], ["--force"]])
 def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: FakeAdmin, words: list[str]) -> None:
     """The first node would be stopped and could not start again, so the command names backup and restore instead."""

@@ -80,6 +80,7 @@ ALIKE = [
 """Values that compare equal or print alike."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "k:{a}"])
 def test_values_that_look_alike_get_their_own_results(client: Client, key: str | None) -> None:
     """Each of several similar-looking arguments is computed once, and is then a cache hit."""
@@ -114,6 +115,7 @@ def test_a_time_zone_from_a_file_is_refused() -> None:
         canonical_text(NOON.replace(tzinfo=zone))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("separator", [":", "-", "%3A", ""])
 def test_a_separator_in_a_field_causes_no_key_collision(client: Client, separator: str) -> None:
     """Different arguments get different keys even if their values contain the text that separates the fields."""
@@ -121,6 +123,7 @@ def test_a_separator_in_a_field_causes_no_key_collision(client: Client, separato
     assert [0, 1] == [run(f"acme{separator}eu", "pay"), run("acme", f"eu{separator}pay")]
 
 
+@pytest.mark.slow
 def test_fields_are_escaped_in_keys_and_not_in_tags(client: Client) -> None:
     """Both calls stay cached, and the tag is what the caller's own f-string makes."""
     run = counter(client, key="doc:{a}:{b}", tags=["tenant:{a}"])
@@ -130,6 +133,7 @@ def test_fields_are_escaped_in_keys_and_not_in_tags(client: Client) -> None:
     assert [2, 1] == [run("a:b", "c"), run("a", "b:c")]
 
 
+@pytest.mark.slow
 def test_the_order_of_keywords_separates_results_but_not_invalidations(client: Client) -> None:
     """A function can see the order of its `**kwargs`, and a caller who invalidates need not know it."""
     run = counter(client)

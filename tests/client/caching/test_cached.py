@@ -176,6 +176,7 @@ def test_none_is_cached_for_the_negative_ttl(client: Client) -> None:
     assert 0 < (client.ttl(RESULT) or 0) <= 600
 
 
+@pytest.mark.slow
 def test_jitter_spreads_expiry_below_the_ttl(client: Client) -> None:
     """Jitter only shortens the TTL, and a tag outlives the longest-lived result that has it."""
     call(client, lambda: 1, tags=["t"], ttl=1)
@@ -186,6 +187,7 @@ def test_jitter_spreads_expiry_below_the_ttl(client: Client) -> None:
     assert (client.ttl("cached-tag:t") or 0) > 100 * HOUR
 
 
+@pytest.mark.slow
 def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> None:
     """Keys depend on the values and types of arguments, not on defaults or keywords, and may be long or contain braces."""
     runs = iter(range(100))
@@ -207,6 +209,7 @@ def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> N
     assert [["tea", 6]] * 2 == [Shop().price("tea"), Shop().price(item="tea")]
 
 
+@pytest.mark.slow
 def test_a_result_that_cannot_be_read_is_computed_again(client: Client) -> None:
     """A cached value with foreign bytes, another codec or another secret counts as a miss."""
     client.put(RESULT, b"junk")
@@ -239,6 +242,7 @@ def test_mistakes_are_refused_where_the_function_is_defined(client: Client) -> N
         cached(client, ttl=1)(asyncio.sleep)
 
 
+@pytest.mark.slow
 async def test_a_waiter_takes_over_from_a_cancelled_coroutine(cluster: Cluster, client: Client) -> None:
     """When the computing task is cancelled, one of the waiting tasks computes for all."""
     runs, begun = iter(range(100)), asyncio.Event()
@@ -339,6 +343,7 @@ def test_a_mistaken_argument_gets_a_hint(mistake: Any, hint: str) -> None:
         mistake(rc)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("divisor", [0, 1])
 def test_an_invalidated_computation_leaves_the_next_claim_alone(client: Client, divisor: int) -> None:
     """An invalidated computation leaves the next caller's claim alone, whether it fails or succeeds."""

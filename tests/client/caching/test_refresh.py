@@ -138,6 +138,7 @@ async def test_without_a_stale_period_the_last_quarter_refreshes(
     assert CacheInfo(hits=2, misses=1, refreshes=1) == program.load.cache_info()
 
 
+@pytest.mark.slow
 async def test_a_failed_refresh_keeps_the_old_result(
     program: Program, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +170,7 @@ async def test_an_invalidation_discards_running_and_queued_refreshes(program: Pr
     assert ["newest", "newest"] == [await program.call(key) for key in "kq"]
 
 
+@pytest.mark.slow
 async def test_the_queue_is_bounded_and_skips_what_others_have_refreshed(program: Program, client: Client) -> None:
     """One refresh runs and one waits, however often it is requested. The third is dropped, and its caller is served."""
     await program.make_stale("kqd")
@@ -179,6 +181,7 @@ async def test_the_queue_is_bounded_and_skips_what_others_have_refreshed(program
     assert (["k"], 1) == (program.runs, program.load.cache_info().refreshes_dropped)
 
 
+@pytest.mark.slow
 async def test_a_modified_argument_stores_nothing(program: Program, client: Client) -> None:
     """A caller that reuses its list during the refresh does not put one key's result under another key."""
     await program.make_stale()
@@ -190,6 +193,7 @@ async def test_a_modified_argument_stores_nothing(program: Program, client: Clie
     assert 1 == program.load.cache_info().refreshes_failed
 
 
+@pytest.mark.slow
 async def test_close_waits_for_refreshes(program: Program, client: Client) -> None:
     """A short program still stores the results of its refreshes."""
     await program.make_stale()
@@ -201,6 +205,7 @@ async def test_close_waits_for_refreshes(program: Program, client: Client) -> No
     assert "new" == await Program(client, client).call()
 
 
+@pytest.mark.slow
 async def test_close_gives_up_on_a_refresh_that_hangs(
     program: Program, client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -236,6 +241,7 @@ def test_a_refresh_outlives_its_caller_and_ends_with_the_loop(cluster: Cluster, 
     assert client.get(CLAIM) is None
 
 
+@pytest.mark.slow
 def test_a_method_is_refreshed_and_may_call_itself(client: Client) -> None:
     """The refresh gets its caller's instance, an inner call of the same key computes at once, and instances share counts."""
 

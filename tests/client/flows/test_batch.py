@@ -172,6 +172,7 @@ def test_a_transaction_waits_for_each_of_its_keys() -> None:
     assert [2, 1] == [len(call.message.operations) for call in script.calls]
 
 
+@pytest.mark.slow
 def test_a_large_batch_is_split() -> None:
     """A batch is split by operation count and by bytes, and an oversized operation is sent alone."""
     script = Scripted(ok, ok, ok, sessions=False)

@@ -101,6 +101,7 @@ def test_an_expired_session_is_replaced_and_its_tickets_still_come_back(sessions
     sessions.release(old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_numbers_are_unique_and_within_the_window_whatever_happens(seed: int) -> None:
     """Under random acquisitions and releases, every stamp obeys the shard's rules."""
@@ -149,6 +150,7 @@ def test_threads_share_a_session() -> None:
     assert [2401] == [session.first_unacked for session in sessions.idle()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes_before", [0, 1])
 def test_writes_go_on_after_an_interrupt_has_lost_a_ticket(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, writes_before: int

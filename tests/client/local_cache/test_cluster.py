@@ -91,6 +91,7 @@ def test_an_async_client_gives_the_copies_of_an_earlier_event_loop_back(cluster:
     assert caches[1]._is_closed
 
 
+@pytest.mark.slow
 def test_a_cached_function_is_served_from_memory_until_it_is_invalidated(
     reader: Client, writer: Client, key: str
 ) -> None:

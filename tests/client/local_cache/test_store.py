@@ -125,6 +125,7 @@ def test_unread_copies_and_then_unread_shards_are_given_back() -> None:
     assert ([True], 0) == ([each.release for each in scene.protocol.take_requests()], scene.store.stats().bytes)
 
 
+@pytest.mark.slow
 def test_the_real_memory_stays_within_the_limit() -> None:
     """Small keys with a TTL have the most overhead, and tracemalloc measures it."""
     scene = Scene(500_000)

@@ -98,6 +98,7 @@ async def test_the_pool_is_bounded_and_no_call_waits_behind_slow_ones() -> None:
         assert 1 < len(node.peers) <= CHECKED_OUT_MAX + 2
 
 
+@pytest.mark.slow
 async def test_each_thread_gets_its_own_responses_when_the_node_allows_few_calls() -> None:
     """Calls that find no free stream on any connection wait for one."""
 
@@ -163,6 +164,7 @@ def test_a_resolver_that_hangs_does_not_hold_up_the_caller(monkeypatch: pytest.M
     assert (NO_EFFECT, False) == (outcome(failure), failure.timed_out)
 
 
+@pytest.mark.slow
 async def test_a_transport_that_nobody_refers_to_ends_its_connections_and_threads() -> None:
     """Programs forget clients without closing them, even with a stream open."""
     before = background_threads()

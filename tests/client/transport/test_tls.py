@@ -11,7 +11,7 @@ import pytest
 
 from raftcache.client import AsyncClient, Client, Tls
 from raftcache.client.model.errors import DeadlineExceeded
-from raftcache.client.model.options import Transport
+from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.client.transport.http2.tls import ReloadableTls, client_context, describe_connection_error
 from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.v1 import shard_map_pb2
@@ -56,6 +56,7 @@ def endpoint(tls: Tls, tmp_path: Path) -> Iterator[str]:
         server.stop(None).wait()
 
 
+@pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_both_clients_use_mutual_tls(endpoint: str, tls: Tls, transport: Transport) -> None:
     """Both clients verify the node and present their own certificate."""
     with Client(endpoint, tls=tls, timeout=30, transport=transport) as rc:

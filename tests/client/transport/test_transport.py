@@ -293,6 +293,7 @@ async def test_calls_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPa
             assert expected == writes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 16_380, 100_000, 3_000_000])
 @each_transport
 async def test_requests_and_responses_of_any_size_arrive(size: int, kind: Any) -> None:
@@ -848,6 +849,7 @@ async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.Mo
 # --- The end of a program -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_program_ends_without_closing_anything() -> None:
     """A program that closes neither client exits without hanging, without output on stderr and without importing grpcio."""
     program = """

@@ -19,6 +19,7 @@ def leaders(nodes: InProcessCluster) -> Counter[int]:
     return Counter(node.node for node in nodes for shard in owners if node.leads(shard))
 
 
+@pytest.mark.slow
 def test_cluster_splits_by_itself_until_each_node_that_joined_leads_a_shard() -> None:
     """Three nodes with three shards grow to six with six, by three splits and without a replica move."""
     assert DEFAULTS.split

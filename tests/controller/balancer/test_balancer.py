@@ -39,6 +39,7 @@ def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
     nodes.until(lambda: not nodes[1].engine.replicas and nodes.caught_up(), "its old replicas to go")
 
 
+@pytest.mark.slow
 def test_a_replica_that_its_leader_hears_is_not_healed() -> None:
     """A replica is not healed while its own leader reaches it, even if the catalog's leader does not."""
     nodes = cluster("heal.after 2s")
@@ -48,6 +49,7 @@ def test_a_replica_that_its_leader_hears_is_not_healed() -> None:
     assert [CATALOG] == [job.spec.shard for job in planned(nodes)]
 
 
+@pytest.mark.slow
 def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
     """A jump of the planner's clock by an hour does not count as a node's silence."""
     nodes = cluster("heal.after 1m", "balance off", "balance.after 1s")
@@ -58,6 +60,7 @@ def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
     assert [] == planned(nodes)
 
 
+@pytest.mark.slow
 def test_status_says_why_nothing_heals() -> None:
     """`status` says that healing lacks a host, and healing starts as soon as a node joins."""
     nodes = cluster("heal.after 1s", spares=0)
@@ -69,6 +72,7 @@ def test_status_says_why_nothing_heals() -> None:
     assert [] == nodes[1].engine.controller.notices()
 
 
+@pytest.mark.slow
 def test_balance_leaves_what_an_operator_placed() -> None:
     """Balancing leaves a replica where an operator put it until `balance.pin` has passed, also across a catalog
     failover.
@@ -83,6 +87,7 @@ def test_balance_leaves_what_an_operator_placed() -> None:
     nodes.until(lambda: 4 in replica_ids(nodes), "balance")
 
 
+@pytest.mark.slow
 def test_a_move_that_an_operator_cancels_is_not_submitted_again() -> None:
     """The balancer does not submit a move again after an operator has cancelled it."""
     nodes = cluster("balance.after 1s", "heal.after 1s")
@@ -119,6 +124,7 @@ def test_a_lagging_loop_loses_its_leadership_unless_work_causes_it(busy: bool) -
     assert busy == slow.leads()
 
 
+@pytest.mark.slow
 def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
     """A node that leads a hot shard loses the preferred leadership of its other shard."""
     nodes = cluster("balance.after 1s", shards=4, spares=0)
@@ -151,6 +157,7 @@ def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong
         with_changed_setting(DEFAULTS, name=name, value=wrong)
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
     """A dead node's replicas are healed onto another node if its designated successor is full."""
     nodes = cluster("heal.after 1s", "balance off", spares=2)
@@ -245,6 +252,7 @@ def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> Non
     nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)) == set(replica_ids(nodes, CATALOG)), "the moves", 900)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nearly_full", "taker"), [((4,), 5), ((4, 5), 4)])
 def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ...], taker: int) -> None:
     """A decommission chooses a nearly full node last, although it has the fewest replicas."""

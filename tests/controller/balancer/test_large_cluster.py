@@ -63,6 +63,7 @@ def test_new_nodes_are_filled_without_a_needless_move(nodes: int, shards: int) -
     assert sum(cluster.patch_bytes) <= MOVE_PATCH_BYTES_MAX * cluster.moves
 
 
+@pytest.mark.slow
 @sizes
 def test_lost_zone_is_healed_and_filled_again(nodes: int, shards: int) -> None:
     """Each shard moves one replica when a zone is lost, and hardly more than that when the zone returns."""
@@ -77,6 +78,7 @@ def test_lost_zone_is_healed_and_filled_again(nodes: int, shards: int) -> None:
     assert cluster.moves <= 2.05 * (shards + 1)
 
 
+@pytest.mark.slow
 @sizes
 def test_decommission_moves_only_the_replicas_of_its_nodes(nodes: int, shards: int) -> None:
     """A decommission removes its nodes by moving each of their replicas once, and leaves the cluster balanced."""
@@ -88,6 +90,7 @@ def test_decommission_moves_only_the_replicas_of_its_nodes(nodes: int, shards: i
     assert is_even(cluster.replica_counts())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("moves_max", "balancing", "healing"), [(8, 4, 8), (40, 20, 40), (256, 70, OPEN_JOBS_MAX // 2)]
 )

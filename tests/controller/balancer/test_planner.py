@@ -120,6 +120,7 @@ def under_noise(cluster: ModelCluster) -> list[Decision]:
     return [decision for each in decided[30:] for decision in each]
 
 
+@pytest.mark.slow
 @sizes
 def test_space_and_load_are_levelled_and_noise_moves_next_to_nothing(nodes: int, shards: int) -> None:
     """Space and load are evened out, and noise afterwards moves at most 1 % of the shards, none of them twice."""
@@ -168,6 +169,7 @@ def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
         assert [] == cluster.run()
 
 
+@pytest.mark.slow
 @sizes
 def test_a_node_that_keeps_dying_is_not_filled_again(nodes: int, shards: int) -> None:
     """A node that dies repeatedly gets replicas back only the first time, because its probation grows."""

@@ -202,6 +202,7 @@ async def test_only_health_is_served_without_signing_in(bench: ServerHarness, au
     assert ([], []) == (bench.node.submitted, bench.administration.asked)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", USERS)
 async def test_each_request_needs_exactly_its_rights(bench: ServerHarness, auth: AuthBench, user: str) -> None:
     """A request succeeds if the user has all its rights, and otherwise reaches no shard; the same holds in batches."""
@@ -221,6 +222,7 @@ async def test_each_request_needs_exactly_its_rights(bench: ServerHarness, auth:
         assert isinstance(await send(bench, method, b"", token), bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [TableState.EXPIRED, TableState.MISSING])
 async def test_a_node_without_a_current_table_serves_no_data(
     bench: ServerHarness, auth: AuthBench, state: TableState

@@ -52,6 +52,7 @@ def test_a_read_sees_no_less_than_the_one_before_it() -> None:
     assert [b"new", b"new"] == wire.replies(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
 def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
     """Strict order holds across slots; without it, a client may see a flag before its data."""
@@ -193,6 +194,7 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     assert_nothing_is_held(servers)
 
 
+@pytest.mark.slow
 def test_a_command_on_many_slots_has_one_deadline() -> None:
     """A client that waits longer would time out, and send it again."""
     servers = RedisServers(settings=RedisSettings(deadline_ms=500))
@@ -390,6 +392,7 @@ def test_inline_commands_have_the_quotes_of_redis() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [2, pytest.param(60, marks=pytest.mark.long)])
 def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
     """The harness raises every exception that the server reports as a bug."""

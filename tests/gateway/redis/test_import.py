@@ -245,6 +245,7 @@ def url_of_user(both: Both, *rules: str) -> str:
     return both.url.replace("//", "//app@")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", ["+@all", "+@all -@dangerous", "+@read +select", "+scan +mget +pttl +select"])
 def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rules: str) -> None:
     """INFO, MULTI, DBSIZE and TYPE are not needed. Without them the import says what it could not find out."""

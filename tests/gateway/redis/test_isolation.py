@@ -56,6 +56,7 @@ def test_commands_that_list_or_count_keys_cover_those_that_the_user_may_read(ser
     assert [None, 0] == servers.signed_in("bob", prefix_role(b"none:")).pipeline("RANDOMKEY", "DBSIZE")
 
 
+@pytest.mark.slow
 def test_the_cursors_and_pages_of_a_scan_do_not_depend_on_the_keys_of_others(servers: SecuredServers) -> None:
     """A cursor is the hash of a key, by which a user could test guesses of names. Each own key still comes once."""
     many, wire = [b"m:{%d}%d" % (number % 7, number) for number in range(PAGE_KEYS_MAX)], servers.signed_in("ada")

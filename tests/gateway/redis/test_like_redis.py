@@ -169,7 +169,12 @@ return {loadstring('(', 'n')}
 
 
 @pytest.mark.parametrize(
-    ("protocol", "kind"), [pytest.param(2, DEFAULT_KIND, marks=pytest.mark.slow), (3, "pinned"), (3, "sharded")]
+    ("protocol", "kind"),
+    [
+        pytest.param(2, DEFAULT_KIND, marks=pytest.mark.slow),
+        (3, "pinned"),
+        pytest.param(3, "sharded", marks=pytest.mark.slow),
+    ],
 )
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, kind: str, groups: int) -> None:
@@ -241,6 +246,7 @@ def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> No
     ]
 
 
+@pytest.mark.slow
 def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
     """Patterns match as in Redis, also malformed ones, and a pattern with many stars stays cheap."""
     draw, letters = random.Random(0), b"aab-^]\\[*?*\n"

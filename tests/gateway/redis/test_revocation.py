@@ -53,6 +53,7 @@ def test_exec_loses_its_rights_after_its_connection_was_aborted(revoke: Revocati
     assert [b"m:before"] == finish(servers, wire)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "written"), [(b"other:", IN_FLIGHT_MAX), (b"m", IN_FLIGHT_MAX + 2)])
 def test_commands_that_have_waited_for_other_slots_are_checked_again(prefix: bytes, written: int) -> None:
     """Slow scripts on thousands of slots would otherwise run for minutes. A change that keeps the right fails nothing."""

@@ -183,6 +183,7 @@ def test_each_command_is_allowed_to_exactly_the_users_with_its_right(
         assert not refusals["anonymous"] or refusals["anonymous"].endswith("NOAUTH Authentication required.")
 
 
+@pytest.mark.slow
 def test_a_script_needs_the_rights_of_each_command_that_it_calls(servers: SecuredServers) -> None:
     """A command on undeclared keys, or a PUBLISH, is allowed in a script exactly if it is allowed outside."""
     table, source = servers.anonymous().connection.client.table, b"return redis.pcall(unpack(ARGV))"

@@ -30,6 +30,7 @@ def test_a_clock_that_is_ahead_ends_no_key_early() -> None:
         assert [pytest.approx(3600, abs=2), pytest.approx(at, abs=1)] == wire.pipeline("TTL k", "EXPIRETIME k"), command
 
 
+@pytest.mark.slow
 def test_a_clock_that_is_behind_keeps_no_key_whose_time_has_passed() -> None:
     """A time in the past removes the key within the same transaction, and LT compares with the true time."""
     wire, now = led_by_a_wrong_clock(-2 * HOUR_MS)

@@ -121,6 +121,7 @@ def test_a_timeout_is_validated_like_any_header(fields: Fields) -> None:
     assert sent.endswith(frames.rst_stream(1, PROTOCOL_ERROR))
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.lists(st.tuples(st.sampled_from([TIMEOUT, b"x"]), st.sampled_from([b"1S", b"20m", b"", b"v" * 1_500]))),

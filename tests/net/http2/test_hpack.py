@@ -115,6 +115,7 @@ def test_any_bytes_are_decoded_alike_or_refused_by_both(blocks: list[bytes]) -> 
             return
 
 
+@pytest.mark.slow
 def test_mutated_traffic_is_decoded_alike() -> None:
     """Realistic header blocks with single changed bytes are decoded as by the `hpack` package."""
     for seed in range(1_000):

@@ -115,6 +115,7 @@ def test_what_exists_with_other_properties_is_not_overwritten(one: AuthCluster) 
             one.call(method, ROOT, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "fields"),
     [
@@ -185,6 +186,7 @@ def test_no_user_fills_the_table_or_keeps_the_catalog_busy(one: AuthCluster) -> 
     assert one.call("CreateToken", ROOT, user="ada").change.changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["eve", "ada"])
 def test_call_under_way_cannot_undo_a_revocation(one: AuthCluster, user: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """An admin or a user whose password is removed while its new one is being hashed does not get the new one."""
@@ -255,6 +257,7 @@ def test_enable_refuses_to_lock_its_caller_out(monkeypatch: pytest.MonkeyPatch) 
         cluster.call("DisableAuth", ROOT)
 
 
+@pytest.mark.slow
 def test_switch_heeds_the_settings_of_other_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Enabling warns of a plain peer port, and disabling is refused while a node requires access control."""
     cluster = AuthCluster(monkeypatch)
@@ -282,6 +285,7 @@ def test_change_returns_when_the_nodes_have_it_and_names_the_rest(monkeypatch: p
     assert ("current", "", "behind") == (states["n1"], states[f"n{down.node}"], states["n4"])
 
 
+@pytest.mark.slow
 def test_status_works_without_the_catalog_and_says_why_clients_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """A monitor sees the grace period run and end at a node that is cut off, where all other calls are refused."""
     cluster = AuthCluster(monkeypatch)
@@ -304,6 +308,7 @@ def test_status_works_without_the_catalog_and_says_why_clients_are_refused(monke
         cluster.call("ChangeSetting", ROOT, name="heal", value="off")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("again", [1, 2, 3])
 def test_interrupted_init_keeps_its_admin(again: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """No node is ever an open member, and only the same admin and password finish the init, from any node."""
@@ -333,6 +338,7 @@ def test_node_that_requires_access_control_needs_an_admin_or_a_restore(monkeypat
     assert cluster.call("Init", for_restore=True, **fields).cluster
 
 
+@pytest.mark.slow
 def test_concurrent_changes_at_one_node_all_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
     """A script that adds users in parallel does not exhaust the retries of the catalog's compare-and-swap."""
     cluster = AuthCluster(monkeypatch)
@@ -355,6 +361,7 @@ def with_many_users(table: AuthTable, count: int) -> AuthTable:
     return replace(table, next_user_id=100 + count, users=table.users | users, tokens=tokens)
 
 
+@pytest.mark.slow
 def test_two_thousand_users_are_listed_in_pages(one: AuthCluster) -> None:
     """Every user and token is listed once, and no page is large."""
     one.set_table(with_many_users(one.table, 2_000))

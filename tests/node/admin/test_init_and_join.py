@@ -103,6 +103,7 @@ def test_init_that_is_repeated_reports_what_it_finds(asked: int) -> None:
     works(nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("again", [1, 2, 3])
 @pytest.mark.parametrize("told", [0, 1, 2])
 def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: int) -> None:
@@ -180,6 +181,7 @@ def test_member_that_is_down_is_named_and_nothing_is_lost() -> None:
     works(nodes)
 
 
+@pytest.mark.slow
 def test_member_on_another_port_by_now_is_told_there() -> None:
     """A repeated `init` reaches a member that has restarted on another port, without changing the plan."""
     nodes = blank()
@@ -465,6 +467,7 @@ def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
 # --- What goes between nodes --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [*range(9), IDENTIFY_NODE.number, INIT_NODE.number, JOIN_CLUSTER.number, FETCH_INIT_PLAN.number, 99]
 )

@@ -36,6 +36,7 @@ def test_join_tells_new_nodes_from_members() -> None:
     assert " has joined again; " in joined(nodes, new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reason",
     ["it is off", "jobs.moves-max is 0", "its disk is full", "other nodes have a zone", "no node has more than one"],
@@ -61,6 +62,7 @@ def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
     assert f"has joined; balance gives it no replicas, because {reason}" in joined(nodes, new)
 
 
+@pytest.mark.slow
 def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
     """`node join` and `status` report that a wiped node is being refilled, and advise neither renaming it nor starting
     the old one.
@@ -87,6 +89,7 @@ def test_join_points_to_replace_for_a_members_name_at_another_address() -> None:
         joined(nodes, new)
 
 
+@pytest.mark.slow
 def test_join_and_status_report_another_name_at_a_members_address() -> None:
     """For a node with another name at a member's address, `status` reports it and `node join` advises `node
     replace`.

@@ -192,6 +192,7 @@ def test_many_reads_of_a_follower_share_one_request() -> None:
     assert [context for context, _ in states(shell)] == list(range(100))
 
 
+@pytest.mark.slow
 def test_answered_reads_leave_the_queues() -> None:
     """Completed reads leave nothing in the queues of the leader or the follower."""
     cluster = Cluster(3)

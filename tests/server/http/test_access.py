@@ -159,6 +159,7 @@ def test_the_matrix_has_every_route() -> None:
     assert set(PUBLIC | FOR_MONITORS) == routes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("right", RIGHTS)
 async def test_every_route_serves_only_those_who_may_monitor(guarded: Guarded, right: str) -> None:
     """No other right opens a route, be it presented by token or by password."""
@@ -408,6 +409,7 @@ def dialing(directory: Path, certificate: str = "") -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("supervised", [False, True])
 @pytest.mark.parametrize(
     ("client_auth", "expected"),

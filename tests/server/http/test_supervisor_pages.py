@@ -102,6 +102,7 @@ async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
         assert (503, b"not ready\n") == (await client.get("/readyz"))[::2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["member", "outside", "outside with auth.required"])
 async def test_the_nodes_decide_who_sees_the_host(second: str) -> None:
     """Every route shows a stranger only a status, and a node that has yet to join neither opens nor closes the host."""

@@ -364,6 +364,7 @@ class Workload:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=pytest.mark.long)], ids=["few", "many"])
 def test_random_damage_never_gives_a_wrong_value(tmp_path: Path, seeds: range) -> None:
     """Whatever is flipped, zeroed, swapped or cut off, each saved key has its true value and each other one is named."""

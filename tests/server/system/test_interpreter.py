@@ -15,6 +15,7 @@ def test_an_interpreter_with_assertions_is_accepted() -> None:
     require_assertions()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["-O"], ["-OO"]])
 def test_an_interpreter_that_strips_assertions_is_refused(options: list[str]) -> None:
     """Going on without the invariants' checks could harm data."""

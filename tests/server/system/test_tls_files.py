@@ -86,6 +86,7 @@ def test_another_shared_authority_needs_node_names(tmp_path: Path) -> None:
     load_node_tls(replace(tls, client_ca=str(tmp_path / "clients.crt")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "mode", "expected"),
     [

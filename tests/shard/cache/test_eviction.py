@@ -57,6 +57,7 @@ def test_unused_keys_go(policy: str) -> None:
     assert [] == hot_survivors(full_cache(policy))
 
 
+@pytest.mark.slow
 @by_use
 def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> None:
     """Stale reads at a follower protect keys from eviction, without any log entry."""
@@ -169,6 +170,7 @@ def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
         assert isinstance(nodes.ask(nodes.lead(), operation).result, WriteResult)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["lru", "s3fifo", "ttl"])
 def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
     """Leased keys are never evicted, not after a restart and not if an `Evict` entry names them."""
@@ -241,6 +243,7 @@ def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
     assert [] == cache.table.eviction_policies[CACHE].victims(1)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a limit is lowered, the excess is evicted in small entries, and writes pass between them."""
@@ -254,6 +257,7 @@ def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> N
     assert 10 < cache.nodes[1].replica().raft.last_index - written.index
 
 
+@pytest.mark.slow
 def test_evictions_share_entries_with_writes() -> None:
     """Evictions travel in the log entries of the writes that cause them, so they cost no extra sync."""
     cache = full_cache("lru")
@@ -278,6 +282,7 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
     assert ([], [{}] * 3) == (nodes.held, [table_of(node).eviction_policies for node in nodes])
 
 
+@pytest.mark.slow
 def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
     """A busy leader reports a bounded sample of its reads per tick, and still counts all of them itself."""
     cache = full_cache("lru")
@@ -289,6 +294,7 @@ def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
     assert HOT == hot_survivors(cache)
 
 
+@pytest.mark.slow
 def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
     """Read reports beyond `MESSAGES_IN_FLIGHT_MAX` to a silent peer are dropped."""
     cache = full_cache("lru")

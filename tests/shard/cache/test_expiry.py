@@ -76,6 +76,7 @@ def test_read_of_a_due_key_waits_for_the_log(nodes: InProcessCluster) -> None:
     assert left_ms(nodes) is None
 
 
+@pytest.mark.slow
 def test_idle_shard_keeps_time_while_leaders_crash(nodes: InProcessCluster) -> None:
     """A TTL stays accurate on an idle shard while its leaders crash in turn and their wall clocks jump."""
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
@@ -98,6 +99,7 @@ def test_restarted_leader_takes_the_time_from_who_stayed(nodes: InProcessCluster
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("set_ms", "late"),
     [
@@ -126,6 +128,7 @@ def test_outage_of_all_counts_by_the_median_wall_clock(
     assert late <= late_ms(nodes, ends_ms) <= late + 3_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong_ms", [-DAY_MS, DAY_MS])
 @pytest.mark.parametrize("two_before", [False, True])
 def test_one_wrong_clock_of_two_expires_nothing_early(nodes: InProcessCluster, wrong_ms: int, two_before: bool) -> None:
@@ -248,6 +251,7 @@ def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:
     assert abs(machine.clock_ms - leader.clock.wall_ms()) <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivor", [1, 3], ids=["a term behind", "an entry behind"])
 @pytest.mark.parametrize("set_ms", [0, DAY_MS])
 def test_outage_of_a_majority_counts_though_the_survivor_lags(
@@ -329,6 +333,7 @@ def test_large_values_are_removed_a_few_at_a_time() -> None:
     assert (0, last + 4) == (records(nodes[1]), raft.last_index)
 
 
+@pytest.mark.slow
 def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: InProcessCluster) -> None:
     """Time that a follower's fast clock gained before a put does not count against the key once the follower leads."""
     put(nodes, HOUR_MS)
@@ -382,6 +387,7 @@ def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes:
     assert HOUR_MS - 500 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
 
 
+@pytest.mark.slow
 def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: InProcessCluster) -> None:
     """Wall clocks that were changed 20 s before an outage expire no key, because the new time of day is in the log by
     then.

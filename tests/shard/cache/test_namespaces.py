@@ -110,6 +110,7 @@ def test_a_value_that_ends_like_a_namespace_names_none() -> None:
     assert [value] * 2 == [entry.value for entry in cluster.call("Scan").entries]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stamped", [False, True])
 def test_a_batch_travels_as_one_request_and_is_refused_put_by_put(stamped: bool) -> None:
     """A batch of puts is forwarded as one `PutMany`, and only the puts beyond the shard's share are refused."""
@@ -377,6 +378,7 @@ def test_the_kind_of_a_namespace_is_fixed_and_numbers_do_not_overflow() -> None:
         last.with_new("more", NamespaceChange())
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_status_says_which_limit_of_its_nodes_a_pinned_namespace_nears(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disk, memory and CPU each give a notice, but a busy node does not while all shards get as many requests."""

@@ -190,6 +190,7 @@ def test_a_write_in_a_session_is_refused_and_its_slot_gets_no_copies_until_the_r
     assert 0 == ticks_until(nodes, nodes.put(leader, b"k", stamp=SessionStamp(session, 3, 3)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_forwarded_write_does_not_hold_up_those_that_were_forwarded_with_it(nodes, follower, client, ordered) -> None:
     """Both are submitted together at a follower, and the waiting one is applied once."""
@@ -344,6 +345,7 @@ def test_nothing_is_left_when_the_last_client_has_gone(nodes, leader, client) ->
     assert (0, 0, 0, 1) == (hub.totals.copies, hub.totals.fetches, hub.totals.unsent_bytes, replica.machine.revision)
 
 
+@pytest.mark.slow
 def test_the_cooldown_doubles_for_a_key_that_is_written_often_and_is_reset_by_a_pause(nodes, leader, client) -> None:
     """The refusal tells the client how long the cooldown lasts."""
     cooldowns_ms = []
@@ -368,6 +370,7 @@ def test_a_client_that_is_slow_twice_in_a_row_gets_no_copies(nodes, leader, clie
     assert reason == client.refusal_of(b"k")
 
 
+@pytest.mark.slow
 def test_of_a_thousand_clients_on_one_key_256_get_a_copy_and_a_write_recalls_them_all(nodes, leader) -> None:
     """The others are refused, and would read from the cluster."""
     clients = [SteppedCachingClient(leader) for _ in range(1000)]

@@ -1,5 +1,7 @@
 """What hostile or dead caching clients can take from other users, and from the node's event loop."""
 
+import pytest
+
 from raftcache.statemachine.operations import OpenSession, PutMany, SessionStamp
 from raftcache.v1.cache_pb2 import CacheRequest
 from tests.framework.auth import AuthBench
@@ -32,6 +34,7 @@ def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
     assert 10 == node.engine.client_caches.totals.fetches
 
 
+@pytest.mark.slow
 def test_a_write_of_very_many_copies_ends_their_delegations_and_they_are_freed_in_steps() -> None:
     """That bounds the work of one event-loop iteration."""
     node, keys = InProcessCluster(1).lead(), [b"{t}%d" % number for number in range(1000)]

@@ -84,6 +84,7 @@ def test_protocol_holds(limits: EventLimits, duration_ticks: int) -> None:
     assert serving > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mistake", [pytest.param(each, id=each.name.lower(), marks=marks_of(FOUND_IN[each][0])) for each in CacheMistake]
 )

@@ -41,6 +41,7 @@ def test_a_redis_write_succeeds_only_when_a_stopped_client_serves_its_copy_no_mo
     assert MISS == client.read(b"k")
 
 
+@pytest.mark.slow
 def test_a_waiting_redis_write_holds_up_neither_the_puts_beside_it_nor_its_session() -> None:
     """The other connection sends more puts than the session's window holds."""
     servers = RedisServers(kind="sharded")
@@ -136,6 +137,7 @@ def create(node: InProcessNode, name: str, **settings: object) -> int:
     return node.engine.metadata.namespaces.named(name).number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read", [True, False])
 def test_a_key_that_is_read_from_a_copy_is_not_evicted_and_another_is_recalled(node, is_read: bool) -> None:
     """Three times as many keys are written as the namespace holds."""
@@ -150,6 +152,7 @@ def test_a_key_that_is_read_from_a_copy_is_not_evicted_and_another_is_recalled(n
     assert (is_read, is_read) == (is_stored, client.read(b"k") != MISS)
 
 
+@pytest.mark.slow
 def test_eviction_stalls_no_write_for_the_copies_of_a_stopped_client(node: InProcessNode) -> None:
     """The client has more of the oldest keys than one eviction may name."""
     namespace, nodes = create(node, "lru", keys_max=2100, eviction=Eviction.LRU), node.nodes
@@ -202,6 +205,7 @@ def test_renaming_a_namespace_ends_its_copies(node: InProcessNode) -> None:
     assert MISS == administer(node.nodes, read_when_the_name_is_free())
 
 
+@pytest.mark.slow
 def test_a_split_waits_for_a_stopped_client_without_pausing_writes() -> None:
     """The client gets the request to drop all copies, and never confirms it."""
     nodes = SplitCluster()

@@ -204,6 +204,7 @@ def test_shutdown_waits_for_the_sync_in_flight() -> None:
     assert isinstance(nodes.get(node, b"k").result, GetResult)
 
 
+@pytest.mark.slow
 def test_readies_with_nothing_to_persist_are_not_kept_while_a_sync_is_in_flight() -> None:
     """While a disk hangs, the `Ready`s of heartbeats do not accumulate."""
     nodes = slow(3)

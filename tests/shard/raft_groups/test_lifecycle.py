@@ -232,6 +232,7 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
     assert {} == victim.engine.lifecycle.absent
 
 
+@pytest.mark.slow
 def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rebuild that fails on a full disk is retried with backoff, and succeeds when there is space."""
     nodes = InProcessCluster(3)
@@ -746,6 +747,7 @@ def test_session_arrives_with_the_snapshot() -> None:
     assert first.result == again.result
 
 
+@pytest.mark.slow
 def test_one_dead_follower_costs_bounded_memory_and_no_latency() -> None:
     """Pitfall 28: with one follower dead, thousands of writes are acknowledged at once and the leader keeps none in
     memory.

@@ -85,6 +85,7 @@ def test_full_node_with_the_longest_log_can_become_leader() -> None:
     assert full is nodes.lead()
 
 
+@pytest.mark.slow
 def test_nothing_is_taken_that_no_majority_could_keep() -> None:
     """With one disk full and another node dead, accepted writes are kept, new puts are refused and deletes succeed."""
     nodes, leader, other, full = cluster()

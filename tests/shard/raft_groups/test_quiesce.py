@@ -87,6 +87,7 @@ def mute(nodes: InProcessCluster, leader: InProcessNode) -> None:
     nodes.cuts |= {(leader.node, node.node) for node in nodes}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [crashed, restarted, stopped, mute])
 def test_failover_takes_no_longer(fault: Fault) -> None:
     """After a quiesced leader fails, a follower is elected within its election timeout, without any request."""
@@ -98,6 +99,7 @@ def test_failover_takes_no_longer(fault: Fault) -> None:
     assert first.leads(), "no failover"
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "fault"),
@@ -118,6 +120,7 @@ def test_a_deaf_leader_steps_down() -> None:
     assert nodes.lead() is not leader
 
 
+@pytest.mark.slow
 def test_a_leader_without_running_followers_steps_down() -> None:
     """A quiesced leader steps down if its followers' replicas have stopped, although their nodes still respond."""
     nodes, leader, followers = quiesced_group()
@@ -138,6 +141,7 @@ def test_a_follower_that_hears_nothing_deposes_nobody() -> None:
     assert (True, term) == (leader.leads(), leader.replica().raft.term)
 
 
+@pytest.mark.slow
 def test_a_group_quiesces_beside_a_dead_node_and_refills_it() -> None:
     """A group quiesces although one node is dead, and brings that node's log and clock up to date when it returns."""
     nodes, leader, (away, _) = quiesced_group(ttl_ms=3_600_000)
@@ -209,6 +213,7 @@ def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:
     nodes.until(lambda: machine.time_of_day_ms >= set_ms, "an entry with the new time")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strayed_ms", [500, -500])
 def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
     """A quiesced follower's shard time is corrected if it drifts, so that keys expire on time should it become

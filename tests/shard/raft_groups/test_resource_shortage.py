@@ -87,6 +87,7 @@ def test_leader_with_space_spares_the_reserve_of_its_followers() -> None:
     assert ONLY_GETS == served(nodes)
 
 
+@pytest.mark.slow
 def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
     """Deletes are refused at once if the majority depends on a full replica that is too far behind."""
     nodes, leader, full, other = three()
@@ -155,6 +156,7 @@ def test_leader_leaves_a_disk_that_is_slow_but_syncs_within_a_tick() -> None:
     nodes.until(preferred.leads, "the leadership to go home", ticks=HOME_TICKS)
 
 
+@pytest.mark.slow
 def test_single_slow_syncs_and_equal_disks_move_nothing() -> None:
     """Occasional slow syncs, and disks that are all equally slow, cause no leader transfer."""
     nodes, preferred = cluster()
@@ -164,6 +166,7 @@ def test_single_slow_syncs_and_equal_disks_move_nothing() -> None:
     assert term == preferred.replica().raft.term
 
 
+@pytest.mark.slow
 def test_node_that_has_not_synced_yet_outpaces_nobody() -> None:
     """A restarted node that has not synced yet does not make the leader's disk look slow."""
     nodes, preferred = cluster()
@@ -199,6 +202,7 @@ def test_busy_leader_does_not_blame_its_disk() -> None:
 # --- Memory -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
     """The entries that wait for a stuck disk are bounded per node by `backlog_bytes_max`."""
     nodes, leader, stuck, _ = three(backlog_bytes_max=50_000, sync_inline_below_ns=-1)
@@ -246,6 +250,7 @@ def test_follower_without_memory_stops_growing() -> None:
     nodes.until(nodes.caught_up, "it to catch up")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["majority", "other dies", "election"])
 def test_starved_follower_reaches_the_deletes_behind_puts(case: str) -> None:
     """A follower without free memory applies puts to reach the deletes behind them as soon as the shard depends on

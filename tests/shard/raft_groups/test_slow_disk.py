@@ -70,6 +70,7 @@ def test_leader_whose_disk_hangs_tries_another_voter_after_a_failed_transfer(
     assert not any(hung.leads(shard) for shard in SHARDS)
 
 
+@pytest.mark.slow
 def test_leaders_return_to_the_preferred_node_when_the_disk_has_been_sound_for_a_while() -> None:
     """Leadership returns to the preferred node only after its disk has been fast for a while, even if the node is
     idle.
@@ -136,6 +137,7 @@ def test_node_whose_disk_hangs_does_not_campaign() -> None:
     assert isinstance(nodes.put(nodes.lead(), b"k").result, WriteResult)
 
 
+@pytest.mark.slow
 def test_status_names_the_slow_disk() -> None:
     """`status` names the node with a slow disk, and is healthy again once the disk is fast."""
     nodes, preferred = cluster()
@@ -186,6 +188,7 @@ def test_a_log_that_is_left_is_not_gone_back_to() -> None:
                 assert not is_much_slower(here_ns=preferred.current_ns, there_ns=here.current_ns)
 
 
+@pytest.mark.slow
 def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
     """A leader whose disk hangs transfers to a voter whose disk works now, even if that disk hung earlier."""
     nodes, _ = cluster()

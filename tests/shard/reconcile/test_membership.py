@@ -68,6 +68,7 @@ def reads_back(nodes: InProcessCluster, node: InProcessNode, key: bytes) -> None
 # --- Coming and going ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [SHARD, CATALOG])
 @pytest.mark.parametrize("leads", [True, False])
 def test_replica_moves_while_writes_go_on(shard: ShardId, leads: bool) -> None:
@@ -137,6 +138,7 @@ def test_many_changes_that_end_together_are_recorded_together() -> None:
     assert nodes[1].engine.metadata.epoch - begun[0].epoch < count // 2
 
 
+@pytest.mark.slow
 def test_blank_learner_is_not_promoted() -> None:
     """Pitfall 33: a learner is not promoted until it has received a snapshot and caught up."""
     nodes = four()
@@ -159,6 +161,7 @@ def test_blank_learner_is_not_promoted() -> None:
     assert {1, 2, 3, 4} == voters(nodes.lead())
 
 
+@pytest.mark.slow
 def test_learner_that_lags_is_not_promoted() -> None:
     """Pitfall 33: a learner that has a state but lags is not promoted until it catches up."""
     nodes = four(learner_lag_entries_max=5)
@@ -286,6 +289,7 @@ def test_joint_configuration_outlives_the_leader_that_began_it() -> None:
     nodes.until(nodes.caught_up, "all to be level")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_change_survives_the_crash_of_every_leader_on_its_way(seed: int) -> None:
     """A move completes although its leaders crash at arbitrary moments."""
@@ -536,6 +540,7 @@ def test_change_that_risks_the_quorum_is_refused_with_the_numbers() -> None:
     assert {1, 2} == voters(nodes.lead())
 
 
+@pytest.mark.slow
 def test_change_without_a_quorum_is_refused() -> None:
     """A change to a shard without a quorum is refused with that reason, instead of waiting for ever."""
     nodes = four()
@@ -592,6 +597,7 @@ def test_node_with_replicas_is_not_removed() -> None:
 # --- The metadata on its way ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_node_that_missed_many_epochs_gets_the_newest_metadata() -> None:
     """It was away while the metadata changed a dozen times; two seconds after its return it has the last one."""
     nodes = four()
@@ -765,6 +771,7 @@ def preferred(nodes: InProcessCluster) -> InProcessNode:
     return nodes.nodes[placed.node]
 
 
+@pytest.mark.slow
 def test_leadership_returns_to_the_preferred_node_after_a_while() -> None:
     """A leader transfers to the preferred node once it has led for long enough and that node has caught up."""
     nodes = InProcessCluster(3)
@@ -775,6 +782,7 @@ def test_leadership_returns_to_the_preferred_node_after_a_while() -> None:
     assert preferred_node.leads()
 
 
+@pytest.mark.slow
 def test_failed_transfer_to_the_preferred_node_is_retried_only_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed transfer to the preferred leader is retried only after a pause, because each attempt delays writes."""
     nodes = InProcessCluster(3)
@@ -809,6 +817,7 @@ def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None
     nodes.until(preferred_node.leads, "the leadership to go home", ticks=4 * TENURE_NS // nodes.settings.tick_ns)
 
 
+@pytest.mark.slow
 def test_drained_node_leads_nothing_within_a_few_ticks_and_nobody_is_refused() -> None:
     """Draining a node transfers all its leaderships within a few ticks, and writes meanwhile wait and succeed."""
     nodes = InProcessCluster(3, shards=2)

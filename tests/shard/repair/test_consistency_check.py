@@ -247,6 +247,7 @@ def test_no_response_is_no_agreement(with_error: bool, monkeypatch: pytest.Monke
     nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
 
 
+@pytest.mark.slow
 def test_states_are_compared_while_clients_write() -> None:
     """Replicas are compared at a future index, so writes need not pause."""
     nodes, leader, _ = written()
@@ -257,6 +258,7 @@ def test_states_are_compared_while_clients_write() -> None:
     assert agreed()
 
 
+@pytest.mark.slow
 def test_an_idle_shard_is_compared_once() -> None:
     """A shard without writes since its last consistency check is not checked again."""
     nodes = written()[0]

@@ -108,6 +108,7 @@ def test_damage_below_the_checkpoint_needs_no_other_replica() -> None:
     assert_heals(nodes, 9)
 
 
+@pytest.mark.slow
 def test_all_voters_damaged_at_different_places_lose_nothing() -> None:
     """When the logs of all voters are damaged at different entries, they repair each other and lose nothing."""
     nodes = InProcessCluster()
@@ -119,6 +120,7 @@ def test_all_voters_damaged_at_different_places_lose_nothing() -> None:
     assert_heals(nodes, 9)
 
 
+@pytest.mark.slow
 def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> None:
     """An intact but lagging replica is not elected over a damaged one, and the shard waits for the third replica."""
     nodes = InProcessCluster()
@@ -137,6 +139,7 @@ def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> Non
     assert_heals(nodes, 9)
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() -> None:
     """A lagging replica whose checkpoint alone covers the damage fetches the others' later entries, leads, and repairs
     them.
@@ -153,6 +156,7 @@ def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() 
     assert_heals(nodes, 9)
 
 
+@pytest.mark.slow
 def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_lost() -> None:
     """A shard whose entry is damaged on every replica elects no leader, and `status` says which writes would be
     lost.
@@ -168,6 +172,7 @@ def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_
     assert 3 == sum(f"writes after entry {sound} would be lost" in problem for problem in problems(nodes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clean", [True, False])
 def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bool) -> None:
     """Truncated logs on a majority are repaired after a clean stop, but not after a crash, which leaves their length
@@ -207,6 +212,7 @@ def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
     assert "log_damaged" in nodes[1].observer.names()
 
 
+@pytest.mark.slow
 def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_refills_its_log() -> None:
     """A replica that finds log damage during a rebuild refills its log, and the process keeps running."""
     nodes = InProcessCluster()
@@ -219,6 +225,7 @@ def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_refills_its_log
     assert "log_refilled" in nodes[2].observer.names()
 
 
+@pytest.mark.slow
 def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
     """Running nodes rewrite their logs after all log files are deleted, and a later power cut loses nothing."""
     nodes = InProcessCluster()
@@ -236,6 +243,7 @@ def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
     assert_heals(nodes, 9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "disk_full"), [(1, False), (1, True), (3, False)])
 def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_full: bool) -> None:
     """After a clean shutdown, the live state replaces log entries that are damaged on every node."""
@@ -278,6 +286,7 @@ def test_clean_state_survives_a_power_cut_during_the_start() -> None:
     assert steps > 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_restart_completes_the_log_after_a_passing_read_error(count: int) -> None:
     """Logs that were incomplete because of a temporary read error are complete again after a restart."""

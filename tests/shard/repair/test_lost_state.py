@@ -70,6 +70,7 @@ def test_follower_without_a_state_has_the_longest_log_while_the_leader_is_dead(
     assert (restart is restart_without_state) == ("snapshot_installed" in nodes[2].observer.names())
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_shard_stops_if_the_log_is_not_offered(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the offer, neither of the two running replicas can be elected."""
@@ -122,6 +123,7 @@ def test_offered_log_may_end_in_a_joint_configuration() -> None:
     assert leader.replica_id not in nodes[3].replica().raft.configuration.voters
 
 
+@pytest.mark.slow
 def test_shard_waits_for_the_third_node_if_the_entries_in_between_are_compacted() -> None:
     """If no running log continues the only state, nobody is elected, and `status` names the node and `recover`."""
     nodes = with_third_behind()
@@ -142,6 +144,7 @@ def test_shard_waits_for_the_third_node_if_the_entries_in_between_are_compacted(
     assert b"last" == value(nodes, nodes[3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_shard_without_any_state_says_that_it_needs_recover(count: int) -> None:
     """If every replica has lost its state, `status` advises `recover`, and no node is ready."""

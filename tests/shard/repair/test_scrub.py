@@ -192,6 +192,7 @@ def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.Monk
     assert "outdated versions" not in str(node.observer.of("damage_found"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("megabytes", [1, 4])
 def test_rate_follows_the_size(megabytes: int) -> None:
     """A pass takes most of `scrub_pass_ns` and no more, however much data there is and however low the lowest rate."""
@@ -207,6 +208,7 @@ def test_rate_follows_the_size(megabytes: int) -> None:
     assert (True, True) == (finished["seconds"] >= 10, finished["bytes"] >= 3 * megabytes << 19)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_broken_scrubs_are_caught() -> None:
     """The scrub tests fail for builds that skip live records or read the page cache."""
@@ -290,6 +292,7 @@ def test_shortage_of_descriptors_is_no_damage() -> None:
     assert [] == findings(node)
 
 
+@pytest.mark.slow
 def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
     """A checkpoint that is found damaged while it is sent as a snapshot is replaced without waiting for the scrub."""
     nodes, node = scrubbing(rate=0)

@@ -79,6 +79,7 @@ def test_appends_to_a_large_value_take_many_short_turns() -> None:
     assert list(range(len(VALUE) + 1, len(VALUE) + 101)) == lengths
 
 
+@pytest.mark.slow
 def test_replay_keeps_the_bounds_that_serving_kept() -> None:
     """After a crash, the watch history never holds more than its limit and the changes of one turn."""
     nodes, node = one_node(watch_history_bytes=HISTORY_BYTES)
@@ -153,6 +154,7 @@ def test_flush_waits_for_the_end_of_an_entry() -> None:
     assert [asked[0].reply.index] == [each and each.index for each in flushed]
 
 
+@pytest.mark.slow
 def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
     """A flush starts at the end of the current entry, even if more costly entries are waiting."""
     nodes, follower = follower_in_mid_entry()

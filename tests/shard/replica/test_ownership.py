@@ -44,11 +44,13 @@ def sources() -> dict[str, str]:
     return {str(path.relative_to(ROOT)): path.read_text() for path in paths if path != REPLICA}
 
 
+@pytest.mark.slow
 def test_no_other_module_assigns_a_field_of_a_replica(sources: dict[str, str]) -> None:
     """A module that needs to change a replica calls a method, or gets a record in `bookkeeping`."""
     assert {} == {path: found for path, text in sources.items() if (found := replica_fields_assigned_in(text))}
 
 
+@pytest.mark.slow
 def test_each_field_of_a_record_has_one_writer(sources: dict[str, str]) -> None:
     """Exactly one module assigns each field of a replica's records."""
     writers = {(name, field.name): set[str]() for name, record in RECORDS.items() for field in fields(record)}

@@ -142,6 +142,7 @@ def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
     return any(isinstance(reply.result, GetResult) for reply in nodes.get(leader, b"k").replies)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("election_timeout_ticks", [3, 5])
 def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(election_timeout_ticks: int) -> None:

@@ -82,6 +82,7 @@ def test_a_release_wakes_the_next_waiter_and_observers(nodes: InProcessCluster, 
     assert (0, index + 1) == (len(node.engine.router.lock_waits), nodes[1].replica().raft.last_index)
 
 
+@pytest.mark.slow
 def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: InProcessCluster) -> None:
     """A lock holder that pauses beyond its TTL is fenced, and cannot renew its lease."""
     old, new = (result_of(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (15_000, HOUR_MS))
@@ -92,6 +93,7 @@ def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: InProcessCluster) ->
     assert isinstance(result_of(nodes, nodes[3], KeepAlive(old)), LeaseExpired)
 
 
+@pytest.mark.slow
 def test_expired_leases_are_removed_before_expired_keys(nodes: InProcessCluster) -> None:
     """Expired leases are all removed before keys that expired at the same time."""
     nodes.ask(nodes[1], PutMany([b"%d" % number for number in range(200)], [b""] * 200, 500), shard=SHARD)
@@ -104,6 +106,7 @@ def test_expired_leases_are_removed_before_expired_keys(nodes: InProcessCluster)
     assert [LEASES] * 200 + [0] * 200 == [namespace for namespace in removed if namespace in (0, LEASES)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", ["disk", "shard"])
 def test_locks_are_renewed_and_pass_on_without_space(
     nodes: InProcessCluster, full: str, monkeypatch: pytest.MonkeyPatch

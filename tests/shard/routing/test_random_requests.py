@@ -217,6 +217,7 @@ def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> 
     run.nodes.until(lambda: run.nodes.caught_up() and run.nodes.caught_up(ShardId(2)), "all to be level")
 
 
+@pytest.mark.slow
 def test_every_request_has_its_reply_after_a_shutdown() -> None:
     """After `close`, every request that went through the node has had its reply."""
     for seed in range(5):

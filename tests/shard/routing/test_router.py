@@ -383,6 +383,7 @@ def test_follower_that_is_behind_does_not_take_itself_for_caught_up() -> None:
     assert asked.reply.age_ms >= 2_900, asked.reply
 
 
+@pytest.mark.slow
 def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> None:
     """Raft §5.4.2: a follower does not count as caught up with a leader that has not committed in its own term."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
@@ -408,6 +409,7 @@ def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> N
     assert asked.reply.age_ms >= 4_000, asked.reply
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("leads", [True, False])
 def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
@@ -539,6 +541,7 @@ def test_stale_read_goes_to_another_node_where_there_is_no_replica() -> None:
 # --- Sessions -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_client_too_many_does_not_cost_every_write_its_session() -> None:
     """With one client more than sessions, only two writes per round lose their session, not all of them."""
     nodes = InProcessCluster(3)
@@ -789,6 +792,7 @@ def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> No
         assert 0 < sink.most <= READ_BYTES_PER_TURN + (512 << 10)
 
 
+@pytest.mark.slow
 def test_large_values_of_many_shards_are_read_as_they_are_taken() -> None:
     """All replicas share one budget of read bytes per event-loop iteration, and those that got none go first in the
     next.
@@ -898,6 +902,7 @@ def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPa
     assert [leader] == [each for each in nodes if each.replica().stopped]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("consistency", [*Consistency])
 def test_large_reads_for_another_node_are_not_done_in_vain(
@@ -957,6 +962,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_responses(monkeypatch
         assert [(True, Unavailable), (False, GetResult)] == found
 
 
+@pytest.mark.slow
 def test_reads_wait_while_responses_to_their_node_are_incomplete() -> None:
     """Reads for a node pause while more than 16 MiB of its responses wait for writes in the same payloads."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
@@ -984,6 +990,7 @@ def test_reads_wait_while_responses_to_their_node_are_incomplete() -> None:
         assert 0 == leader.engine.router._incomplete_response_bytes[follower.node]
 
 
+@pytest.mark.slow
 def test_writes_that_may_return_large_values_share_entries_and_payloads_within_limits() -> None:
     """Writes that may return large values are limited per entry and per payload, and those that return nothing are
     not.
@@ -1134,6 +1141,7 @@ def test_unreadable_forwarded_payload_gets_a_response(payload: bytes) -> None:
         assert 1 == len(responses)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("payload", [b"", b"\1", b"\1" + b"\0" * 8, b"\1\1\0\0\0\1\0\0\0" + b"\0" * 16, b"\xff" * 40])
 def test_unreadable_response_to_a_forwarded_write_is_an_unknown_outcome(payload: bytes) -> None:
     """An undecodable response to a forwarded write gives an unknown outcome, because the write may have been

@@ -20,6 +20,7 @@ from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, LOWER, MIDDLE
 from tests.framework.nodes.watch_cluster import watching
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
 def test_children_inherit_the_eviction_order(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,6 +23,7 @@ def test_neither_a_filling_nor_a_closed_shard_is_copied() -> None:
     assert {"split_shard": "1"} == refusal.value.metadata
 
 
+@pytest.mark.slow
 def test_split_that_has_begun_ends_during_a_restore() -> None:
     """The cluster refuses clients during a restore, but not the commands of a split. No restored key is lost."""
     nodes = SplitCluster()

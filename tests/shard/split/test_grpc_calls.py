@@ -132,6 +132,7 @@ def open_children_at_poll(nodes: SplitCluster, poll: int) -> None:
     assert nodes.held
 
 
+@pytest.mark.slow
 def test_statistics_wait_for_the_children_and_need_no_catalog() -> None:
     """Each key is counted once, and no shard is missing, although the cluster metadata still lists the parent."""
     nodes, _ = with_namespace()
@@ -146,6 +147,7 @@ def test_statistics_wait_for_the_children_and_need_no_catalog() -> None:
     )
 
 
+@pytest.mark.slow
 def test_drop_returns_when_both_children_know_it() -> None:
     """A namespace that the closed parent still had is served by neither child once the admin call has returned."""
     nodes, number = with_namespace()
@@ -155,6 +157,7 @@ def test_drop_returns_when_both_children_know_it() -> None:
     assert [True, False, False] == [number in nodes.machine(each).namespaces.shares for each in (SHARD, LOWER, UPPER)]
 
 
+@pytest.mark.slow
 def test_quota_moves_between_the_children_within_the_limit() -> None:
     """After a split one child can borrow the other's unused share, and the two never have more than the limit."""
     nodes, number = with_namespace()

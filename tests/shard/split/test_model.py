@@ -36,9 +36,8 @@ FOUND_BY = {
 """For each mistake, the first seed that finds it, and the violation."""
 
 
-@pytest.mark.parametrize(
-    "runs", [30, pytest.param(200, marks=pytest.mark.slow), pytest.param(2_000, marks=pytest.mark.long)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("runs", [200, pytest.param(2_000, marks=pytest.mark.long)])
 def test_protocol_holds(runs: int) -> None:
     """No random schedule violates an invariant, although splits are aborted and retried, and children are split."""
     counts: Counter[str] = Counter()
@@ -50,6 +49,7 @@ def test_protocol_holds(runs: int) -> None:
     assert {"children closed", "splits retried", "maps by a notice", "retries refused by a closed shard"} <= set(counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", Mistake, ids=lambda mistake: mistake.name.lower())
 def test_mistake_is_found(mistake: Mistake) -> None:
     """Each deliberate mistake violates an invariant in a run that passes without it."""

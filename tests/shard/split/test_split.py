@@ -110,6 +110,7 @@ def test_children_serve_all_keys_and_the_parent_is_removed_later() -> None:
     assert b"v" == nodes.value(HIGH_KEY)
 
 
+@pytest.mark.slow
 def test_child_opens_under_its_preferred_leader_although_another_was_elected() -> None:
     """A replica that wins a child's first election hands over before the copy, so clients are redirected only once."""
     nodes = loaded()
@@ -134,6 +135,7 @@ def test_writes_during_the_copy_reach_the_children() -> None:
     assert b"new" == nodes.value(LOW_KEY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [is_last_copy, is_open])
 def test_requests_wait_for_the_children_and_need_no_tick(step: Callable[[Operation], bool]) -> None:
     """Requests that meet the end of a split get no error, and are served as soon as the children are open."""
@@ -149,6 +151,7 @@ def test_requests_wait_for_the_children_and_need_no_tick(step: Callable[[Operati
     assert all(isinstance(read.result, GetResult) and read.result.entry for read in reads)
 
 
+@pytest.mark.slow
 def test_waiting_requests_cannot_keep_the_children_from_opening() -> None:
     """The commands of a split pass although the writes that wait for it have used up the node's limit on requests."""
     nodes = loaded(in_flight_requests_max=8)
@@ -160,6 +163,7 @@ def test_waiting_requests_cannot_keep_the_children_from_opening() -> None:
     assert {WriteResult} == {type(write.result) for write in writes}
 
 
+@pytest.mark.slow
 def test_request_waits_for_a_filling_shard_no_longer_than_for_a_leader() -> None:
     """A write whose session id names a filling shard is refused after the leader timeout, and not at its deadline."""
     nodes = loaded()
@@ -170,6 +174,7 @@ def test_request_waits_for_a_filling_shard_no_longer_than_for_a_leader() -> None
     assert isinstance(forged.result, Unavailable)
 
 
+@pytest.mark.slow
 def test_batches_keep_to_the_size_of_a_log_entry() -> None:
     """No command of the copy exceeds `raft.entry_bytes_max` by more than one record, so each fits into a frame."""
     nodes = loaded(0, entry_bytes_max=8_000, append_bytes_max=8_000)
@@ -191,6 +196,7 @@ def test_batches_keep_to_the_size_of_a_log_entry() -> None:
     assert max(sizes) < 13_000
 
 
+@pytest.mark.slow
 def test_new_rate_limit_takes_effect_at_once() -> None:
     """A copy does not sit out the wait that an earlier, lower `jobs.bytes-per-second` has asked for."""
     nodes = loaded(split_batch_bytes=16 << 10)
@@ -230,6 +236,7 @@ def test_full_node_does_not_keep_the_closed_parent(monkeypatch: pytest.MonkeyPat
     nodes.until(lambda: not any(node.engine.local(SHARD) for node in nodes), "the parent to be deleted", 40)
 
 
+@pytest.mark.slow
 def test_slow_last_step_is_put_off() -> None:
     """Writes go on after at most three ticks if a child does not respond in the last step. The split ends later."""
     nodes = loaded()
@@ -244,6 +251,7 @@ def test_slow_last_step_is_put_off() -> None:
     assert b"new" == nodes.value(LOW_KEY)
 
 
+@pytest.mark.slow
 def test_last_step_gets_more_time_if_a_child_is_always_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """The split ends although each response of a child takes longer than writes may wait at first."""
     monkeypatch.setattr(copy, "PAUSE_AGAIN_NS", 0)
@@ -256,6 +264,7 @@ def test_last_step_gets_more_time_if_a_child_is_always_slow(monkeypatch: pytest.
     assert JobState.DONE is nodes.job(job).state
 
 
+@pytest.mark.slow
 def test_large_write_in_flight_is_copied_before_the_checksums_are_compared() -> None:
     """The last step takes several batches if a write that was in the log before the pause changes many records."""
     nodes = SplitCluster(split_batch_bytes=4096)
@@ -276,6 +285,7 @@ def test_large_write_in_flight_is_copied_before_the_checksums_are_compared() -> 
     assert 52 == nodes.machine(LOWER).record_count + nodes.machine(UPPER).record_count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [is_copy, is_open])
 def test_command_for_a_child_is_repeated_until_it_succeeds(step: Callable[[Operation], bool]) -> None:
     """While the commands for one child get lost, the split is neither recorded as done nor begun again."""
@@ -342,6 +352,7 @@ def test_closed_parent_answers_retries_and_proves_the_others_had_no_effect() -> 
     assert b"1" == nodes.value(b"n")
 
 
+@pytest.mark.slow
 def test_write_in_a_session_of_an_unknown_shard_waits_for_the_metadata() -> None:
     """A node that has missed a split keeps a write in a child's session until it has learned of that child. A session
     of a shard that never appears counts as expired.
@@ -393,6 +404,7 @@ def test_failed_sync_of_a_new_child_ends_the_process() -> None:
     assert engine.local(LOWER) is None
 
 
+@pytest.mark.slow
 def test_new_leader_begins_again_with_new_children() -> None:
     """If the parent loses its leader during the copy, its children are deleted, and the job succeeds with others."""
     nodes = loaded()
@@ -410,6 +422,7 @@ def test_new_leader_begins_again_with_new_children() -> None:
     assert b"old" == nodes.value(HIGH_KEY)
 
 
+@pytest.mark.slow
 def test_new_leader_opens_the_children_of_a_closed_parent() -> None:
     """If the parent loses its leader after it has closed, the next one finishes the split."""
     nodes = loaded()
@@ -423,6 +436,7 @@ def test_new_leader_opens_the_children_of_a_closed_parent() -> None:
     assert [b"old", b"old"] == [nodes.value(key) for key in (LOW_KEY, HIGH_KEY)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "state"), [(is_copy, JobState.CANCELLED), (is_open, JobState.DONE)])
 def test_cancel_counts_until_the_parent_closes(step: Callable[[Operation], bool], state: JobState) -> None:
     """A cancelled split leaves the parent as it was, unless the parent has closed already."""
@@ -475,6 +489,7 @@ def test_writes_that_outrun_the_copy_are_slowed() -> None:
     assert {WriteResult} == {type(write.result) for write in writes}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", ["0", "1KiB"])
 def test_ascending_keys_cannot_outrun_the_copy(rate: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The split ends although a client always adds more keys ahead of the copy's cursor than a batch carries, also if
@@ -516,6 +531,7 @@ def test_slots_are_served_while_the_catalog_has_no_leader() -> None:
     assert nodes.job(job).is_open
 
 
+@pytest.mark.slow
 def test_children_continue_a_shard_time_that_is_behind_the_wall_clocks() -> None:
     """Keys keep their TTL through a split although the wall clocks were set an hour ahead."""
     nodes = loaded()

@@ -67,6 +67,7 @@ def test_running_watchers_go_on() -> None:
     assert [({}, 0)] * 4 == [(node.engine.watches._feeds, node.engine.watches._cursors) for node in nodes]
 
 
+@pytest.mark.slow
 def test_position_is_valid_two_splits_later_until_the_parent_is_removed() -> None:
     """A watcher resumes from the histories of the grandparent and the parent. Once they are gone, it is `Compacted` only
     if it has missed a change of theirs.
@@ -89,6 +90,7 @@ def test_position_is_valid_two_splits_later_until_the_parent_is_removed() -> Non
         assert "COMPACTED" == watching(node, position=oldest).last.error.reason
 
 
+@pytest.mark.slow
 @everywhere
 def test_slow_watcher_catches_up_from_the_parent(at: int) -> None:
     """A watcher that is paused during the split gets the rest of the parent's changes before those of the children."""
@@ -102,6 +104,7 @@ def test_slow_watcher_catches_up_from_the_parent(at: int) -> None:
     assert [*values, b"new"] == seen(stream)
 
 
+@pytest.mark.slow
 def test_parent_that_does_not_respond_is_not_compacted() -> None:
     """A watcher that cannot reach the parent's history is told to resume, and then misses nothing."""
     nodes = cluster()
@@ -118,6 +121,7 @@ def test_parent_that_does_not_respond_is_not_compacted() -> None:
     assert [b"1"] == seen(resumed(nodes[WITHOUT_REPLICA], stream))
 
 
+@pytest.mark.slow
 def test_trimmed_history_of_the_parent_is_compacted() -> None:
     """A watcher is told if the closed shard no longer has its next changes, and does not skip them."""
     nodes = SplitCluster()
@@ -129,6 +133,7 @@ def test_trimmed_history_of_the_parent_is_compacted() -> None:
     assert "COMPACTED" == watching(nodes[FOLLOWER], position=position).last.error.reason
 
 
+@pytest.mark.slow
 def test_split_does_not_start_a_watcher_that_waits_for_another_shard() -> None:
     """A new watcher gets no event before it has the revisions of all shards, and then gets each once."""
     nodes = cluster()
@@ -158,6 +163,7 @@ def split_unnoticed(nodes: SplitCluster, node: InProcessNode) -> None:
     assert [SHARD] == list(node.engine.registry.owners)
 
 
+@pytest.mark.slow
 def test_watcher_starts_on_a_node_that_has_not_heard_of_the_split() -> None:
     """A new watcher waits for the news of the split, also with a position from the children."""
     nodes = cluster()
@@ -178,6 +184,7 @@ def test_watcher_starts_on_a_node_that_has_not_heard_of_the_split() -> None:
     assert ([b"3"], [b"2", b"3"]) == (seen(from_now), seen(from_position))
 
 
+@pytest.mark.slow
 def test_closed_parent_does_not_pass_for_a_quiet_shard() -> None:
     """Watchers on a node that never hears of the split end with their position, and do not silently miss events."""
     nodes = cluster()
@@ -201,6 +208,7 @@ def test_splits_add_only_so_many_cursors() -> None:
     assert "OVERLOADED" == stream.last.error.reason
 
 
+@pytest.mark.slow
 def test_waits_for_a_lock_end_with_the_parent() -> None:
     """A wait for a lock is answered when its shard closes, so that the next one sees the release in the child."""
     nodes = SplitCluster()

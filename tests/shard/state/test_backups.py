@@ -328,6 +328,7 @@ BROKEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("target", BROKEN)
 def test_a_mechanism_that_is_switched_off_is_missed(

@@ -106,6 +106,7 @@ def overwrite(nodes: InProcessCluster, node: InProcessNode, count: int) -> None:
             nodes.tick()
 
 
+@pytest.mark.slow
 def test_pinned_pages_make_a_checkpoint_due() -> None:
     """A checkpoint is taken when the previous one pins too many pages, however little log there is."""
     nodes = InProcessCluster(1, memtable_bytes=4_000, pinned_bytes_min=50_000)
@@ -140,6 +141,7 @@ def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.Monk
     assert 0 == node.replica().state.pinned_bytes() + node.replica().checkpoint_log_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path_part", ["data.mdb", "checkpoint.json.tmp", "checkpoint.json.mirror.tmp"])
 def test_disk_that_fills_while_pages_are_pinned_loses_nothing(path_part: str) -> None:
     """A full disk is no damage: the only replica of a shard keeps its checkpoint, and has every write afterwards."""
@@ -264,6 +266,7 @@ def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
     assert [99] == [write.compact_to for write in commit._compactions.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the replica that pins the oldest segment drops its tail for lagging followers, and the others keep
@@ -309,6 +312,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
     assert wal.log_bytes <= engine.checkpointer._settings.log_bytes_max // 2
 
 
+@pytest.mark.slow
 def test_what_was_written_before_a_crash_counts() -> None:
     """Log written before a crash counts towards the next checkpoint, because another crash would replay it again."""
     nodes = InProcessCluster(1, log_bytes_per_checkpoint=20_000)
@@ -403,6 +407,7 @@ def test_damaged_checkpoint_is_never_sent() -> None:
     assert [path] == [event["file"] for event in leader.observer.of("damage_found")]
 
 
+@pytest.mark.slow
 def test_retries_share_one_copy_which_is_deleted_in_the_end() -> None:
     """Transfers that fail again and again cost one copy of the checkpoint, and no copy outlives its last use."""
     nodes = InProcessCluster(3)
@@ -516,6 +521,7 @@ def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() 
     assert "snapshot_installed" in victim.observer.names()
 
 
+@pytest.mark.slow
 def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
     """At most two leave a node at once; the third follower is served when one has arrived."""
     nodes = InProcessCluster(3, shards=3, snapshots_out_max=1)
@@ -541,6 +547,7 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
     nodes.until(lambda: all(nodes.caught_up(ShardId(s)) for s in (1, 2, 3)), "all to be level", ticks=400)
 
 
+@pytest.mark.slow
 def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
     """The leader keeps the log after a snapshot in transit, so that its receiver does not need another one."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)

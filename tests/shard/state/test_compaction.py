@@ -61,6 +61,7 @@ def test_emptied_database_gives_its_disk_space_back(count: int) -> None:
     assert not {"state_lost", "snapshot_installed"} & set(node.observer.names())
 
 
+@pytest.mark.slow
 def test_copy_is_dropped_when_the_log_after_it_must_go() -> None:
     """A replica never switches to a copy from which its log no longer continues."""
     nodes = InProcessCluster(3)
@@ -99,6 +100,7 @@ def test_compaction_may_use_the_reserve_of_the_disk() -> None:
     assert file_bytes(node) < 20_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free_bytes", "resumes"), [(200_000, True), (150_000, False)])
 def test_deletes_make_room_for_writes_on_a_full_disk(free_bytes: int, resumes: bool) -> None:
     """Writes resume in the pages of deleted keys although the disk stays as full, unless half of its reserve is gone."""

@@ -81,6 +81,7 @@ def test_memory_is_bounded_while_writes_never_pause() -> None:
     assert 10 * MEMTABLE_BYTES < most < 20 * MEMTABLE_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]) -> None:
     """Writes that accumulated in memory on a full disk are stored in slices, at most one per event-loop callback."""
@@ -104,6 +105,7 @@ def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]
     assert slices > 3_000 / STORE_RECORDS
 
 
+@pytest.mark.slow
 def test_states_of_many_shards_share_the_memory() -> None:
     """The largest memtable is stored first, so that small ones stay where they are."""
     nodes = InProcessCluster(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
@@ -147,6 +149,7 @@ def test_memory_of_a_quiesced_shard_counts() -> None:
     assert sum(machine_of(replica).unstored_bytes for replica in replicas) < MEMTABLE_BYTES
 
 
+@pytest.mark.slow
 def test_little_waits_where_the_state_has_little_space(monkeypatch: pytest.MonkeyPatch) -> None:
     """The memtable stays small when the LMDB map has little space left, so that storing it cannot lose the state."""
     monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
@@ -171,6 +174,7 @@ def test_removed_keys_are_stored_soon() -> None:
     assert REMOVED_KEYS_MAX / 2 < most <= REMOVED_KEYS_MAX
 
 
+@pytest.mark.slow
 def test_scattered_removals_wait_in_memory() -> None:
     """Scattered deletions stay in memory beyond `REMOVED_KEYS_MAX`, because scans find live keys between them."""
     nodes = InProcessCluster(1)

@@ -124,6 +124,7 @@ def test_a_page_is_cut_between_revisions() -> None:
     assert [HistoryPage(0, 1, changes[:2]), HistoryPage(1, 4, changes[2:])] == HistoryPage(0, 4, changes).split()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [b"", b"\xff" * 5, b"\xff" * 50])
 def test_a_malformed_page_is_fetched_again_from_another_node(data: bytes) -> None:
     """A watcher misses nothing when a history page from another node is empty, malformed or too long."""

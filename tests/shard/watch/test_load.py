@@ -19,6 +19,7 @@ def submit_puts(node: InProcessNode, count: int) -> None:
     node.engine.submit([request], PendingRequest(request))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """A watcher does not fall behind while large batches of other keys are applied."""
@@ -35,6 +36,7 @@ def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.Monke
     assert ("", [b"quiet"]) == (stream.last.error.reason, stream.keys())
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     """The changes of a whole batch reach watchers on another node in one round trip."""
@@ -78,6 +80,7 @@ def test_watchers_that_are_cancelled_at_once_leave_nothing() -> None:
     assert not node.engine.watches._feeds[SHARD].unconfirmed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])
 def test_a_watcher_that_fell_behind_is_compacted_once(at: int) -> None:
     """The position in a COMPACTED error is the shard's newest, so resuming there succeeds."""

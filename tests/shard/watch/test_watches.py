@@ -38,6 +38,7 @@ from tests.framework.nodes.watch_stream import GATEWAY, Stream
 everywhere = pytest.mark.parametrize("at", [LEADER, FOLLOWER, WITHOUT_REPLICA])
 
 
+@pytest.mark.slow
 @everywhere
 def test_an_event_waits_for_no_heartbeat(at: int) -> None:
     """A watcher on a follower gets events without waiting for a heartbeat, because the leader pushes its commits."""
@@ -50,6 +51,7 @@ def test_an_event_waits_for_no_heartbeat(at: int) -> None:
     assert not nodes[LEADER].replica().raft.config.push_commits
 
 
+@pytest.mark.slow
 def test_now_is_the_leaders_now() -> None:
     """A new watcher on a lagging follower does not get writes that were acknowledged before it began."""
     nodes = cluster()
@@ -62,6 +64,7 @@ def test_now_is_the_leaders_now() -> None:
     assert [b"after"] == stream.keys()
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_node_that_is_cut_off_says_so(at: int) -> None:
     """A watcher on an isolated node ends with an error, and resumes on another node without missing a write."""
@@ -98,6 +101,7 @@ def test_a_watcher_outlives_the_replica_under_it() -> None:
     assert keys == stream.keys() + (resumed(nodes[FOLLOWER], stream).keys() if stream.last.ended else [])
 
 
+@pytest.mark.slow
 @everywhere
 def test_compacted_says_from_where_to_go_on(at: int) -> None:
     """A watcher whose position is beyond the bounded history gets COMPACTED, with a position from which it can

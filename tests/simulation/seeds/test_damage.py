@@ -26,9 +26,8 @@ def violates(invariant: str, budget: str | None, first_seed: int) -> bool:
     return any(problem.kind == invariant for seed in seeds for problem in damaged(seed, budget).problems)
 
 
-@pytest.mark.parametrize(
-    ("budget", "first_seed"), [pytest.param("minority", 29, marks=pytest.mark.slow), ("scattered", 76)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("budget", "first_seed"), [("minority", 29), ("scattered", 76)])
 def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, first_seed: int) -> None:
     """Logs that are damaged within the budget are repaired without an operator."""
     assert_passes_with(
@@ -50,6 +49,7 @@ def test_each_budget_allows_every_kind_of_damage(budget: str) -> None:
     assert_passes_with(kinds, partial(draw_plan, budget=budget), first_seed=100, seeds_min=60)
 
 
+@pytest.mark.slow
 def test_damage_without_a_witness_is_not_survived() -> None:
     """The end of a log that vanishes without a trace looks like a torn tail, and the node forgets what it acknowledged."""
     assert violates("forgotten", "unwitnessed", 29)

@@ -16,9 +16,8 @@ OPERATIONS = {"queue": "move", "pop": "pop", "hash": "hincrby"}
 """For each workload, an operation that must succeed."""
 
 
-@pytest.mark.parametrize(
-    "feature", ["queue", *(pytest.param(each, marks=pytest.mark.slow) for each in ("pop", "hash"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", OPERATIONS)
 def test_collections_keep_their_promises_in_a_short_seed(feature: str) -> None:
     """Redis clients are served amid faults, and their history passes its checkers."""
     tally = assert_passes_with(

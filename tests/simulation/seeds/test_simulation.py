@@ -85,6 +85,7 @@ def test_a_targeted_plan_passes_without_a_bug(name: str) -> None:
     assert [] == [(seed, str(each)) for seed in range(3) for each in run(seed, targeted(seed, name)).problems]
 
 
+@pytest.mark.slow
 def test_fresh_seeds_draw_targeted_plans_that_can_be_replayed() -> None:
     """Ordinary seeds reach each targeted plan, and the options that a failure prints select the same plan again."""
     plans = [draw_plan(seed) for seed in range(FIRST_TARGETED_SEED, FIRST_TARGETED_SEED + 1_000)]

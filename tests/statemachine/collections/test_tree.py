@@ -65,6 +65,7 @@ def change_map(draw: random.Random, tree: CountedTree, model: list[tuple[bytes, 
         del model[rank:hi]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("change", [change_list, change_map])
 def test_random_changes_match_a_list(change: object, seed: int) -> None:

@@ -59,6 +59,7 @@ def written(*, scans_find_it: bool) -> Shard:
     return shard
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scans_find_it", [False, True])
 @pytest.mark.parametrize(
     "ask",
@@ -80,6 +81,7 @@ def test_a_hidden_key_is_no_absent_key(ask: Callable[[Shard], object], scans_fin
         ask(written(scans_find_it=scans_find_it))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scan",
     [
@@ -98,6 +100,7 @@ def test_a_scan_misses_no_hidden_key(scan: Scan) -> None:
         written(scans_find_it=False).scan(scan)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "met", [[2, 1, 3], [1, 2, 2], [1, 2, 4], [0, 1, 2]], ids=["order", "twice", "behind", "before"]
 )

@@ -30,6 +30,7 @@ def test_escaping_keeps_keys_and_their_order(first: bytes, second: bytes) -> Non
     assert (first, first < second) == (unescape(escape(first)), escape(first) < escape(second))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_order_of_many_blocks_is_that_of_a_sorted_set(seed: int) -> None:
     """`ScoredKeySet` agrees with a sorted set while its blocks are split, merged and refilled."""

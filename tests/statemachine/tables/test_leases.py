@@ -240,6 +240,7 @@ def test_a_leased_key_outlasts_eviction_and_the_default_ttl() -> None:
     shard.assert_verified()
 
 
+@pytest.mark.slow
 def test_the_queue_of_a_lock_is_bounded() -> None:
     """A lock with `LOCK_CLAIMS_MAX` claims accepts no further one."""
     shard = LeasingShard()

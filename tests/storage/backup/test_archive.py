@@ -192,6 +192,7 @@ def test_errors_of_stores_name_the_location(shard: Shard, location: str) -> None
         saved(location, shard.records)
 
 
+@pytest.mark.slow
 def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) -> None:
     """When the child process finds damage in a copy, the reader gets an error instead of a truncated stream."""
     live = LmdbRecords(tmp_path, LmdbConfig())

@@ -348,6 +348,7 @@ def test_a_backup_chooses_the_rate_of_its_copy_within_bounds(
         assert pytest.approx(expected_mib << 20) == copy._file.tell() / sum(pauses)
 
 
+@pytest.mark.slow
 def test_backup_that_is_read_slowly_pins_nothing(home: Home) -> None:
     """While a backup waits for its reader, checkpoints release their pages and the file does not grow."""
     replica = Replica(home).bootstrap()
@@ -474,6 +475,7 @@ print(create())
 """
 
 
+@pytest.mark.slow
 def test_state_is_refused_on_a_full_disk_and_created_later(tmp_path: Path) -> None:
     """LMDB writes its lock file through a memory map, which must not end the process with SIGBUS on a full disk."""
     mount = 'mount -t tmpfs -o size=4m tmpfs "$0" && exec "$@"'

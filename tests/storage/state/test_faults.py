@@ -109,6 +109,7 @@ def test_full_disk_at_a_commit_goes_back_to_the_checkpoint(disk: SimulatedDisk, 
     assert FIRST.index == replica.reopen()
 
 
+@pytest.mark.slow
 def test_failed_sync_in_the_middle_of_a_receipt_is_fatal_at_its_end(disk: SimulatedDisk, home: Home) -> None:
     """One failed sync while a snapshot is received makes the result fatal, even if later syncs succeed."""
     snapshot, receiver = large_sender(home, SYNC_EVERY_BYTES).snapshot(), blank(home)
@@ -130,6 +131,7 @@ def test_full_disk_during_a_receipt_is_told_to_the_sender(disk: SimulatedDisk, h
     assert [] == home.names(2)
 
 
+@pytest.mark.slow
 def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, so that the log is not kept waiting."""
     snapshot = large_sender(home, 2 * SYNC_EVERY_BYTES).snapshot()

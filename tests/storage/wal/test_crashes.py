@@ -79,6 +79,7 @@ def test_a_crash_at_each_single_operation_of_a_run_is_survived(seed: int) -> Non
         crash_at += 1
 
 
+@pytest.mark.slow
 def test_what_a_killed_process_created_is_durable_before_the_next_one_builds_on_it() -> None:
     """After a kill at any operation, a restart, more writes and a power cut, nothing that was synced is lost.
 

@@ -42,6 +42,7 @@ def flipped(content: bytes, at: int, bit: int) -> bytes:
     return content[:at] + bytes([content[at] ^ 1 << bit]) + content[at + 1 :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", VALUES)
 def test_every_flipped_bit_of_a_batch_is_damage(value: str) -> None:
     """Every flipped bit of a batch counts as damage, also in its length, its padding, or beside whole sectors of

@@ -326,6 +326,7 @@ def test_a_spare_does_not_pass_for_the_log_whose_only_segment_is_missing() -> No
     assert ([[]], (3, OPEN_END)) == shape(wal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["unreadable", "second half", "missing"])
 @pytest.mark.parametrize("index", [1, 30, 60])
 def test_segment_that_comes_back_is_used_again(fault: str, index: int) -> None:

@@ -101,6 +101,7 @@ def changes(cluster: AuthCluster) -> list[dict[str, str]]:
     return lines
 
 
+@pytest.mark.slow
 def test_every_method_admits_exactly_its_callers(cluster: AuthCluster, logins: dict[str, Login]) -> None:
     """Each method is called with each kind of right; a refusal changes nothing, and an admitted change is audited."""
     assert set(METHOD_BY_NAME) == set(ADMITTED) == set(RULES)
@@ -294,6 +295,7 @@ def test_audit_says_what_was_changed_and_holds_no_secret(cluster: AuthCluster) -
     ] == [(line["result"], line["detail"]) for line in changes(cluster)]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_change_of_unknown_outcome_is_audited_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     """A change whose write reached a leader that then lost its majority is not recorded as failed."""

@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.caller import Caller, keys_in, pages_of
@@ -10,6 +12,7 @@ from tests.framework.gateway.memory_node import MemoryNode
 STEM = b"k" * (PLAIN_KEY_BYTES_MAX - 2)
 
 
+@pytest.mark.slow
 def test_a_range_has_exactly_its_keys() -> None:
     """With any bounds and page size, each key of the range is listed, counted and deleted once, and no other is."""
     random, caller = Random(2), Caller(MemoryNode(shards=3))

@@ -148,6 +148,7 @@ def delete_step(caller: Caller, token: bytes) -> Any:
     return caller.reply("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"k", limit=4, token=token))
 
 
+@pytest.mark.slow
 @BOTH_MAPS
 @pytest.mark.parametrize("count_only", [False, True])
 @pytest.mark.parametrize("shard", [None, PARENT])
@@ -191,6 +192,7 @@ def test_token_with_a_part_of_an_open_shard_is_refused() -> None:
     assert "INVALID_REQUEST" == other.refused("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"k", token=deleting))
 
 
+@pytest.mark.slow
 @BOTH_MAPS
 @pytest.mark.parametrize("steps_before", [0, 1, 3])
 def test_range_delete_survives_two_splits(map_lags: bool, steps_before: int) -> None:

@@ -85,6 +85,7 @@ async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: 
     await client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("padding", [0, 10, 255])
 @pytest.mark.parametrize("first", [1, 5_000, 16_000, 30_000, 60_000, 65_535])
 @pytest.mark.parametrize("size", [66_000, 80_000, 105_305, 131_000, 250_000])

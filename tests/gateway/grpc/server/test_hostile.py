@@ -111,6 +111,7 @@ async def test_rapid_reset_cve_2023_44487() -> None:
         assert found.bench.clients.in_flight <= 1
 
 
+@pytest.mark.slow
 async def test_reset_flood_cve_2019_9514() -> None:
     """Streams that the server resets because of broken requests count against the client like its own resets."""
 
@@ -194,6 +195,7 @@ async def test_hpack_bomb_cve_2016_6581() -> None:
         assert await client.round_trip()
 
 
+@pytest.mark.slow
 async def test_zero_length_header_leak_cve_2019_9516() -> None:
     """Header fields without name or value count 32 bytes each, and are refused."""
     async with scene() as found:
@@ -204,6 +206,7 @@ async def test_zero_length_header_leak_cve_2019_9516() -> None:
         assert found.bench.clients.in_flight <= 1
 
 
+@pytest.mark.slow
 async def test_ping_flood_cve_2019_9512() -> None:
     """A client that floods the server with pings and makes no calls is disconnected."""
 
@@ -328,6 +331,7 @@ def send_data(client: WireClient, stream_id: int, data: bytes, *, end: bool = Tr
         client.send(frames.frame(frames.DATA, frames.END_STREAM if last and end else 0, stream_id, piece))
 
 
+@pytest.mark.slow
 async def test_the_largest_connections_are_closed_at_the_memory_limit() -> None:
     """When incomplete requests exceed the memory limit, the connections that hold most are closed until the rest fits."""
     async with scene(limits=ClientLimits(held_bytes_max=1 << 20)) as found:

@@ -64,6 +64,7 @@ def test_usage_is_printed_in_one_line(example: Path, argument: str, code: int) -
     assert (done.stdout or done.stderr).splitlines()[-1].startswith("usage: ")
 
 
+@pytest.mark.parametrize("kind", [pytest.param("grpcio", marks=pytest.mark.slow), "http2"])
 async def test_a_value_is_written_and_read(example: Path, bench: ServerHarness) -> None:
     """The example writes and reads a key, and reads a key that does not exist."""
     code, (written,), _ = await run(example, bench, "put", "grüße", "wörld")

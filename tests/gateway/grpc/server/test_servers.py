@@ -117,6 +117,7 @@ async def test_an_unknown_method_is_unimplemented(bench: ServerHarness) -> None:
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.slow
 async def test_calls_of_one_turn_are_submitted_together(bench: ServerHarness) -> None:
     """Many calls at once reach the node in far fewer lists."""
     for rounds in range(1, 11):
@@ -263,6 +264,7 @@ async def test_a_stream_works_both_ways_at_once(bench: ServerHarness) -> None:
     assert await call.read() is grpc.aio.EOF
 
 
+@pytest.mark.slow
 async def test_the_server_stops_reading_when_the_window_is_full(bench: ServerHarness) -> None:
     """While no batch has a response, the server reads only one window of batches and one more."""
     bench.node.hold = True
@@ -297,6 +299,7 @@ async def test_a_cancelled_stream_is_cleaned_up(bench: ServerHarness) -> None:
     assert "read /raftcache.v1.KvService/Pipeline" not in {task.get_name() for task in asyncio.all_tasks()}
 
 
+@pytest.mark.slow
 async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(bench: ServerHarness) -> None:
     """The server stops reading from a client that reads no responses, and cleans up the stream when it cancels."""
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(200 << 10)))

@@ -45,6 +45,7 @@ async def test_calls_carry_the_current_span(kind: str, transport: Transport) -> 
     assert [TRACEPARENT, TRACEPARENT, ""] * 2 == [request.traceparent for request in node.requests]
 
 
+@pytest.mark.slow
 def test_the_client_does_not_import_opentelemetry() -> None:
     """An application that does not trace needs no such package."""
     program = (

@@ -51,6 +51,7 @@ def test_the_socket_of_a_blocked_client_is_read_behind_a_long_pipeline() -> None
     block(wire, "BLPOP q 0", [b"ECHO", bytes(2 * READ_AHEAD_BYTES_MAX)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs_up", [False, True])
 def test_a_pop_that_is_lost_on_its_way_is_repeated_only_for_a_connected_client(hangs_up: bool) -> None:
     """The leader dies between the push and the pop that it wakes."""
@@ -68,6 +69,7 @@ def test_a_pop_that_is_lost_on_its_way_is_repeated_only_for_a_connected_client(h
     assert [b"a", b"b"][not hangs_up :] == writer.call("LRANGE q 0 -1")
 
 
+@pytest.mark.slow
 def test_a_pop_in_doubt_outlasts_its_deadline_its_timeout_and_a_flush() -> None:
     """The pop has committed, but its response is lost, and then there is no leader for long. The client gets the element."""
     servers = RedisServers(settings=RedisSettings(deadline_ms=1000))

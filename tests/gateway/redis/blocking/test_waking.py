@@ -63,6 +63,7 @@ def test_a_script_wakes_a_client() -> None:
     assert [b"q", b"a"] == at_once(waiter)
 
 
+@pytest.mark.slow
 def test_waiters_are_served_in_order_and_only_as_many_as_there_are_elements() -> None:
     """The order holds across nodes and across a change of the leader, and each element costs one attempt."""
     servers = RedisServers()

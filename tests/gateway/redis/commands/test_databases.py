@@ -53,6 +53,7 @@ def test_no_database_is_created_or_flushed_during_a_restore() -> None:
     assert before == node.engine.metadata.namespaces
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_config_set_gives_the_selected_database_a_quota_and_a_policy(kind: str) -> None:
     """Each change holds for the next command. A new database has neither, and is created if it is missing."""
@@ -79,6 +80,7 @@ def test_a_database_evicts_also_after_a_flush() -> None:
     servers.until(lambda: 0 < wire.call("DBSIZE") < 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reply"), [("GET k1", None), ("STRLEN k1", 0), ("MSET a 1 b 1", b"OK"), ("KEYS *", [])]
 )
@@ -96,6 +98,7 @@ def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply:
     assert (2 if reply == b"OK" else 0) == wire.call("DBSIZE")
 
 
+@pytest.mark.slow
 def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     """A change of the cluster metadata alone is not enough for the reply OK."""
     servers = RedisServers(shards=3, settings=RedisSettings())
@@ -104,6 +107,7 @@ def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     assert servers.connect().call("FLUSHDB").startswith("UNCERTAIN")
 
 
+@pytest.mark.slow
 def test_without_a_majority_a_flush_is_refused_and_info_works() -> None:
     """The refused flush does not happen later."""
     servers = RedisServers(settings=RedisSettings())

@@ -68,6 +68,7 @@ def test_each_command_counts_its_own_keys() -> None:
     assert [b"kept"] == wire.call("KEYS *")
 
 
+@pytest.mark.slow
 def test_other_commands_and_watched_keys_still_take_part() -> None:
     """A transaction that does more than delete runs all its commands, and one whose watched key has changed runs none."""
     servers = RedisServers(kind="pinned")
@@ -88,6 +89,7 @@ def test_the_size_of_the_values_is_no_limit() -> None:
     assert len(KEYS) == wire.call([b"DEL", *KEYS])
 
 
+@pytest.mark.slow
 def test_more_keys_than_a_transaction_may_use_are_deleted() -> None:
     """Django's `delete_pattern` sends one MULTI for all matching keys, and Spring's `clear` one DEL."""
     servers = RedisServers(1, kind="pinned")
@@ -131,6 +133,7 @@ def test_no_read_sees_a_part_of_the_keys() -> None:
     assert [] == asked[0].result.entries
 
 
+@pytest.mark.slow
 def test_a_leader_that_dies_in_the_middle_loses_nothing() -> None:
     """The retry gets the count of the first attempt, and the restarted leader deletes the remaining keys too."""
     killed = []
@@ -188,6 +191,7 @@ def test_reads_are_served_between_two_long_deletes() -> None:
     assert KEYS[1:] == [entry.key for entry in result.entries]
 
 
+@pytest.mark.slow
 def test_a_waiting_checkpoint_does_not_hold_back_the_removals() -> None:
     """If they piled up until the command ends, one turn of the event loop would store them all."""
     servers = RedisServers(1, kind="pinned", apply_bytes_per_turn=256 << 10)

@@ -94,6 +94,7 @@ def test_a_pipeline_keeps_its_order_across_a_flush(servers: RedisServers, wire: 
     assert ([1, b"OK"], [b"x", b"1", None]) == (wire.replies(2), other.call("MGET data flag session"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("quota", "written"), [(0, 20), (10_000, 5)])
 def test_a_pipeline_of_sets_is_applied_once_when_its_leader_dies(quota: int, written: int) -> None:
     """It travels as one operation. The retry leaves a later write alone, and gets each SET's own reply."""
@@ -154,6 +155,7 @@ def test_a_transaction_is_not_run_on_another_kind_of_database() -> None:
     assert [0, 1] == before.pipeline("DBSIZE", "MSETNX a 1 b 1")
 
 
+@pytest.mark.slow
 def test_a_pipeline_waits_once_for_a_database_that_cannot_be_created() -> None:
     """All its commands fail at about the first one's deadline."""
     servers = RedisServers(settings=RedisSettings(deadline_ms=500))
@@ -191,6 +193,7 @@ def test_a_listing_sees_the_writes_before_it(wire: Wire) -> None:
     assert [b"p:hash", b"p:2"] == wire.call(script(source))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restricted", [False, True])
 def test_a_script_scans_each_key_that_its_user_may_read_once(restricted: bool) -> None:
     """There are more keys than a page holds, and the script has changed some."""
@@ -243,6 +246,7 @@ def interfere(servers: RedisServers, write: Callable[[int, int], Operation], mos
     return sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", ["#redis.call('keys', 'p:*')", "#redis.call('scan', 0)[2]", "redis.call('dbsize')"])
 def test_a_script_commits_only_what_is_true_of_the_keys_at_its_commit(count: str) -> None:
     """Plain puts create keys all the time. The script still ends, and has counted exactly those that precede it."""
@@ -254,6 +258,7 @@ def test_a_script_commits_only_what_is_true_of_the_keys_at_its_commit(count: str
     assert 0 < counted == sum(each < table.get(b"result", namespace).mod_revision for each in revisions) < 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", ["#redis.call('keys', '*')", "redis.call('dbsize')"])
 @pytest.mark.parametrize("then", ["redis.call('set', 'result', n)", ""], ids=["writes", "reads"])
 @pytest.mark.parametrize("creates", [True, False])
@@ -268,6 +273,7 @@ def test_a_script_runs_again_if_a_key_is_created_or_deleted_under_it(count: str,
     assert (2 if creates else 0) == wire.call(script(f"local n = {count} {then} return n"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("creates", [True, False])
 def test_no_replica_applies_a_delete_that_rests_on_a_stale_count(creates: bool) -> None:
     """The script writes no value. Its listing of other keys, after the count, does not weaken the commit's condition."""

@@ -86,6 +86,7 @@ def test_a_paused_node_disconnects_the_subscribers_that_others_may_have_left_out
     assert (receivers, not receivers) == (servers.connect(node).call("PUBLISH lock m"), holder.closed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "commands",
     [["MULTI", "PUBLISH c m", "INCR n", "EXEC"], ["EVAL redis.call('publish','c','m');redis.call('incr',KEYS[1]) 1 n"]],

@@ -28,6 +28,7 @@ def slot_of_database(servers: SplitServers, database: int) -> int:
     return pinned_slot(servers.nodes[1].engine.metadata.namespaces.named(f"redis-{database}").number)
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_listings_that_meet_a_closed_shard_go_to_its_children(kind: str) -> None:
     """KEYS, DBSIZE, RANDOMKEY, INFO and a SCAN whose cursor is from before the split miss and repeat no key."""
@@ -49,6 +50,7 @@ def test_listings_that_meet_a_closed_shard_go_to_its_children(kind: str) -> None
     assert b"db0:keys=40," in info
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_a_flush_waits_for_the_children_of_a_shard_that_closed_without_it(
     kind: str, monkeypatch: pytest.MonkeyPatch
@@ -76,6 +78,7 @@ def test_a_flush_waits_for_the_children_of_a_shard_that_closed_without_it(
     assert [0, None] == wire.pipeline("DBSIZE", "GET key1")
 
 
+@pytest.mark.slow
 def test_two_pinned_databases_move_whole_and_can_be_separated() -> None:
     """Each keeps its keys, the pages of its collections, and its atomic scripts."""
     servers, first = filled("pinned")
@@ -89,6 +92,7 @@ def test_two_pinned_databases_move_whole_and_can_be_separated() -> None:
     assert [[*items, b"last"], items] == second.pipeline("LRANGE list 0 -1", "LRANGE new 0 -1")
 
 
+@pytest.mark.slow
 def test_watch_aborts_across_a_split_only_if_its_key_has_changed() -> None:
     """That includes an absent key that was created and deleted in the closed shard, or in a child."""
     servers, other = filled("sharded")
@@ -105,6 +109,7 @@ def test_watch_aborts_across_a_split_only_if_its_key_has_changed() -> None:
     assert [[b"OK"], None, [b"OK"], None, None] == replies
 
 
+@pytest.mark.slow
 def test_subscribers_get_each_message_and_keyspace_event_once() -> None:
     """No subscription ends with the shard."""
     servers, wire = filled("sharded")
@@ -135,6 +140,7 @@ def test_the_cluster_port_follows_a_split_at_once() -> None:
     assert [None, f"MOVED 12182 host:{7000 + upper}"] == wires[lower].pipeline("GET bar", "GET foo")
 
 
+@pytest.mark.slow
 def test_a_former_master_still_lists_a_pinned_database() -> None:
     """A cluster client asks only the master that it knows, and a split may give the database to another."""
     servers, _ = filled("pinned")

@@ -45,6 +45,7 @@ def test_a_transaction_commits_despite_constant_writes(operation: type[Increment
     assert (b"%d" % (1000 + count) if operation is Increment else b"5") == value
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_without_latches_a_transaction_starves(monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary: without latches, the transaction loses the race."""

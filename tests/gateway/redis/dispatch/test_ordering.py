@@ -7,6 +7,7 @@ from raftcache.gateway.redis.state.env import RedisSettings
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "reply"),
     [
@@ -34,6 +35,7 @@ def test_a_write_whose_leader_dies_before_it_responds_counts_once(
     assert b"later" == wire.call("GET n")
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_pipelines_keep_their_order_across_a_failover(kind: str) -> None:
     """Three clients count one key up while its leader is cut off."""

@@ -29,6 +29,7 @@ def record(servers: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRp
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
     """The write is not resent although the leader serves other commands for three seconds first."""
@@ -75,6 +76,7 @@ def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> N
     assert ([b"OK"], before + 1) == (wire.replies(1), node.replica().commands_applied)
 
 
+@pytest.mark.slow
 def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
     """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
     servers = RedisServers(settings=RedisSettings(deadline_ms=800))
@@ -94,6 +96,7 @@ def test_an_overloaded_leader_is_asked_once() -> None:
     assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
 
 
+@pytest.mark.slow
 def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
     """No tick passes, so no write has waited for a retry; and after the first large reply each value is sent once."""
     servers = RedisServers()
@@ -110,6 +113,7 @@ def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
     assert (began_ns, 6) == (clock.monotonic_ns(), sum(call.payload.count(b"page") for call in calls))
 
 
+@pytest.mark.slow
 def test_writes_that_a_full_session_refuses_are_all_done() -> None:
     """The first large replies come as a surprise, and the session refuses the writes behind them."""
     servers = RedisServers()

@@ -43,6 +43,7 @@ def assert_applied_once(wire: Wire) -> None:
     assert [[b"1", b"1", b"2", b"4", b"1", b"2", b"new"], [b"a"], [b"second"], 0] == wire.pipeline(*reads)
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_a_write_whose_reply_was_lost_gets_it_from_the_closed_shard(kind: str) -> None:
     """The retry of a script reads first, and the closed shard's refusal of that read must not count as a proof."""
@@ -56,6 +57,7 @@ def test_a_write_whose_reply_was_lost_gets_it_from_the_closed_shard(kind: str) -
     assert_applied_once(wires[0])
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_a_write_that_never_arrived_is_repeated_in_the_new_shard(kind: str) -> None:
     """Its first attempt arrives in the end, and has no effect. The sessions of the closed shard are forgotten."""
@@ -71,6 +73,7 @@ def test_a_write_that_never_arrived_is_repeated_in_the_new_shard(kind: str) -> N
     assert 1 not in [shard for shard, _ in servers.by_node[servers.nodes[3]].dispatcher._write_queues]
 
 
+@pytest.mark.slow
 def test_writes_wait_for_the_new_shards_and_for_no_timer() -> None:
     """Writes that reach the closed shard, and those sent before its children are open, end as soon as they are."""
     servers = SplitServers(kind="sharded")

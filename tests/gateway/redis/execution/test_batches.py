@@ -57,6 +57,7 @@ def test_the_scripts_of_different_slots_share_a_log_entry_or_a_read_round(server
     assert (before + 1, rounds + 1) == (last_index(servers), len(servers.nodes.lead().observer.confirmed_ns))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_script_runs_once_however_many_keys_it_has_not_declared(
     servers: RedisServers, monkeypatch: pytest.MonkeyPatch
@@ -69,6 +70,7 @@ def test_a_script_runs_once_however_many_keys_it_has_not_declared(
     assert (2, 98) == (wire.call(script(source, "{q}")), found.count(None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "said"),
     [
@@ -107,6 +109,7 @@ def test_slow_scripts_do_not_delay_the_commit_of_those_before_them() -> None:
     assert 2 == servers.nodes.lead().replica().machine.table.get(b"n", namespace_of(servers)).version
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calls", "value"), [(BATCH_CALLS_MAX + 1, "1"), (4, "('x'):rep(400000)")], ids=["calls", "bytes"]
 )
@@ -170,6 +173,7 @@ def test_a_full_shard_refuses_only_the_calls_of_a_batch_that_add_data(servers: R
     assert ["OOM the state is full", 1] == servers.together(*calls)
 
 
+@pytest.mark.slow
 def test_a_quota_refuses_only_the_call_that_exceeds_it() -> None:
     """The calls around it commit, and see nothing of it."""
     servers = RedisServers(settings=replace(LONG_DEADLINE, database_bytes_max=100_000))

@@ -59,6 +59,7 @@ def test_the_replies_of_one_slot_are_limited_together() -> None:
     assert (True, None) == ("limits.batch_reply_bytes_max" in reply, wire.call("GET {t}flag"))
 
 
+@pytest.mark.slow
 def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     """It has no effect, and it is sent to a leader only once."""
     servers, calls = RedisServers(), []
@@ -87,6 +88,7 @@ def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:
     assert [b"OK"] * 10 == small_limits().pipeline("MULTI", *renames, "EXEC")[-1]
 
 
+@pytest.mark.slow
 def test_too_many_arguments_or_keys_are_refused_without_effect() -> None:
     """The keys of another slot are not written either."""
     wire = RedisServers().connect()

@@ -20,6 +20,7 @@ def wire(servers: RedisServers) -> Wire:
     return wire
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["{}", "pcall(function() {} end) return 1"])
 @pytest.mark.parametrize(
     ("source", "said"),
@@ -46,6 +47,7 @@ def test_a_refused_script_has_no_effect(wire: Wire, form: str, source: str, said
     assert 0 == wire.call("EXISTS k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["SET {k}first 1", "SET elsewhere 1"])
 @pytest.mark.parametrize(
     "command",
@@ -66,6 +68,7 @@ def test_arguments_beyond_a_limit_discard_the_transaction(wire: Wire, first: str
     assert ("ERR", "EXECABORT", 0) == (refused.split()[0], executed.split()[0], wire.call("DBSIZE"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "commands",
     [

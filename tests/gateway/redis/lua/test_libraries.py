@@ -55,6 +55,7 @@ def test_mistakes_and_edge_cases_are_those_of_redis(redis: socket.socket) -> Non
         check(both, *[f"return {{{call}}}" for call in line.split("|")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", ROUNDS)
 def test_struct_is_that_of_redis(redis: socket.socket, rounds: int) -> None:
     """Random formats have the same size, pack to the same bytes, and unpack those and random bytes alike."""

@@ -62,6 +62,7 @@ def test_a_script_beyond_a_limit_has_no_effect(wire: Wire, source: str, why: str
     assert 1 == wire.call(script(COUNT, "k"))
 
 
+@pytest.mark.slow
 def test_a_stopped_script_takes_its_transaction_with_it_but_not_its_pipeline(wire: Wire) -> None:
     """In both cases the commands go to the leader as one call."""
     greedy = script("local s = 'x' while true do s = s .. s end", "n")
@@ -179,6 +180,7 @@ def expression(draw: random.Random, depth: int) -> str:
     return "".join(expression(draw, depth - 1) if sign == "E" else sign for sign in shape)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scripts", [100, pytest.param(5_000, marks=LONG)])
 def test_random_scripts_get_one_reply_and_change_no_other(wire: Wire, scripts: int) -> None:
     """Each random script gets exactly one well-formed reply, so the reply to the probe behind it is unchanged."""

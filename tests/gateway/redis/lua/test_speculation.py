@@ -86,6 +86,7 @@ def test_the_scripts_of_all_slots_share_one_round_trip(servers: RedisServers, tr
     assert [60] * 3 == servers.connect().pipeline("TTL a", "TTL b", "TTL c")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forms", [PREDICTED, PREDICTED + UNPREDICTED], ids=["predicted", "any"])
 def test_a_command_has_the_same_effect_in_a_script_as_outside(
     servers: RedisServers, trips: list[bool], forms: list[str]
@@ -119,6 +120,7 @@ def test_a_read_only_script_is_not_granted_a_predicted_write(servers: RedisServe
     assert wire.call("GET n") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [

@@ -105,6 +105,7 @@ def test_eviction_and_expiry_are_broadcast() -> None:
     assert [b"old"] == reader.take(5)
 
 
+@pytest.mark.slow
 def test_a_flush_invalidates_all_keys_of_its_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The second flush is noticed although the node's cluster metadata never shows it."""
     servers = RedisServers()
@@ -126,6 +127,7 @@ def test_a_flush_invalidates_all_keys_of_its_readers(monkeypatch: pytest.MonkeyP
     assert [] == bystander.take(0)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_invalidates_all_keys() -> None:
     """A client with BCAST may read through other nodes meanwhile, so it is told again until the gap has ended."""
     servers = RedisServers()

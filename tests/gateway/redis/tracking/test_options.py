@@ -4,6 +4,8 @@ import socket
 from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
+
 from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.execution.pacing import LONG_KEY_BYTES, run_at_once
@@ -219,6 +221,7 @@ def test_a_full_table_evicts_the_keys_of_the_largest_user() -> None:
     assert [[b"b"], []] == [small.take(), large.take(0)]
 
 
+@pytest.mark.slow
 def test_huge_reads_are_invalidated_instead_of_tracked() -> None:
     """They evict nothing, not even the keys of the same user."""
     reader, other = reader_and_writer(tracking_bytes_max=1700)

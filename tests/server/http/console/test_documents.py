@@ -140,6 +140,7 @@ def test_keys_in_error_messages_stay_private() -> None:
         assert "secret" not in str(said)
 
 
+@pytest.mark.slow
 def test_load_adds_up_over_the_nodes_that_respond() -> None:
     """A forwarded request counts once, latency is the slowest node's, and the next window starts from nothing."""
     nodes = InProcessCluster()
@@ -195,6 +196,7 @@ async def test_viewers_share_one_document() -> None:
         assert made == make.await_count
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_few_samples_find_the_hot_keys_among_many() -> None:
     """Sampling finds the hot keys, also inside batches and in a strictly periodic load."""

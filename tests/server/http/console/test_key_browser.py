@@ -128,6 +128,7 @@ def test_text_is_cut_between_characters() -> None:
     assert [("0", text[:341] + "…")] == bench.show(b"l")["elements"]
 
 
+@pytest.mark.slow
 def test_browsing_leaves_no_trace() -> None:
     """It counts no hit or miss, renews no sliding TTL, and does not save a key from eviction."""
     bench = Browsing(shards=1)

@@ -31,7 +31,14 @@ CHOICES = {
 }
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        0,
+        pytest.param(1, marks=pytest.mark.slow),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
+    ],
+)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Lists whose pages split and merge behave as in Redis."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))

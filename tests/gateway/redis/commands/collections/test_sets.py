@@ -35,7 +35,14 @@ def add(wire: Wire, key: bytes, numbers: range) -> set[bytes]:
     return members
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        0,
+        pytest.param(1, marks=pytest.mark.slow),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
+    ],
+)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Sets whose pages split and merge behave as in Redis."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))
@@ -67,6 +74,7 @@ def test_a_large_set_is_scanned_sampled_and_popped() -> None:
     assert 0 == check_pages_of(servers)
 
 
+@pytest.mark.slow
 def test_sets_beyond_the_memory_are_combined_in_blocks_or_refused() -> None:
     """Intersections and differences need no room for their inputs. A union or a result that is too large changes nothing."""
     limits = KvLimits(value_bytes_max=1000, transaction_bytes_max=40_000)

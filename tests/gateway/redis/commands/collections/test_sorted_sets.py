@@ -57,7 +57,14 @@ def fill(wire: Wire, key: bytes, count: int, first: int = 0) -> object:
     return wire.call([b"ZADD", key, *(b"%d" % number for number in range(first, first + count) for _ in range(2))])
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        0,
+        pytest.param(1, marks=pytest.mark.slow),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
+    ],
+)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Sorted sets whose pages split and merge behave as in Redis, in both protocols."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))

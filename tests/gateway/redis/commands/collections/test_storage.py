@@ -37,6 +37,7 @@ def servers(shared: RedisServers) -> RedisServers:
     return shared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["DEL h", "SET h plain", "PEXPIRE h 1", "RENAME small h", "FLUSHDB"])
 def test_the_pages_of_a_removed_collection_are_deleted_later(servers: RedisServers, removal: str) -> None:
     """However the key goes, the command itself deletes no page, and in the end no replica has one."""
@@ -303,6 +304,7 @@ def test_a_damaged_page_is_repaired_and_never_served() -> None:
     assert check_pages_of(servers) > 10
 
 
+@pytest.mark.slow
 def test_a_huge_collection_does_not_starve_eviction() -> None:
     """Small keys are evicted in few log entries, although the mean size of the database's keys is far above theirs."""
     servers = RedisServers(1, kind="pinned")

@@ -37,6 +37,7 @@ def test_info_counts_what_the_clients_of_this_node_did() -> None:
     assert 0 < int(fields["total_net_output_bytes"]) < len(wire.received)
 
 
+@pytest.mark.slow
 def test_expiries_and_evictions_are_counted_and_outlast_a_flush() -> None:
     """A monitor would take a counter that falls for a restart."""
     servers = RedisServers(shards=2, settings=RedisSettings(deadline_ms=20_000, database_bytes_max=100_000))
