@@ -76,7 +76,7 @@ _HOMES = {
             "LeaseExpired",
         ),
         *("NotLeader", "Overloaded", "PermissionDenied", "RaftCacheError", "StorageFull", "Unauthenticated"),
-        *("NamespaceNotFound", "QuotaExceeded"),
+        *("NamespaceNotFound", "NamespaceChanged", "QuotaExceeded"),
         *("Unavailable", "UnsupportedVersion", "ValueTooLarge", "WrongType"),
     ),
 }

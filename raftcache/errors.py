@@ -234,6 +234,15 @@ class NamespaceNotFound(RaftCacheError):
     definite = True
 
 
+class NamespaceChanged(NamespaceNotFound):
+    """The namespace was flushed, dropped or renamed after the node had looked up its name. Nothing was applied. For a
+    write in a session, that also holds for all other attempts with the same sequence number.
+    """
+
+    reason = "NAMESPACE_CHANGED"
+    retryable = True
+
+
 class QuotaExceeded(RaftCacheError):
     """The write would exceed the quota of its namespace, and had no effect. The message names the namespace and the
     limit.

@@ -30,7 +30,7 @@ from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initia
 from raftcache.catalog.placement import Locality, place_groups, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
 from raftcache.catalog.settings import DEFAULTS, ClusterSettings, non_default_values, with_changed_setting
-from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange
+from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
@@ -245,8 +245,19 @@ class ClusterMetadata:
         return f"{entry.name} ({node})" if entry is not None else str(node)
 
     def shard_slots(self) -> list[SlotRanges]:
-        """Returns the slot ranges of each shard that owns slots."""
-        return [shard.ranges for shard in self.shards.values() if shard.ranges]
+        """Returns the slot ranges of each shard that owns slots, or those of its children if it is being split."""
+        slots: list[SlotRanges] = []
+        for shard in self.shards.values():
+            if isinstance(shard.change, Split):
+                ((lo, hi),) = shard.ranges
+                slots += [((lo, shard.change.at),), ((shard.change.at, hi),)]
+            elif shard.ranges:
+                slots.append(shard.ranges)
+        return slots
+
+    def with_namespaces(self, listed: NamespaceList) -> "ClusterMetadata":
+        """Returns the metadata with this list of namespaces, or `self` if it has that list."""
+        return self if listed is self.namespaces else replace(self, namespaces=listed)
 
     def owners(self) -> dict[ShardId, SlotRanges]:
         """Returns the slot ranges of each shard that owns slots, by its id."""

@@ -6,6 +6,8 @@ Rules of this file:
   repeated;
 - a name may be used again, but a number never. So a request in flight for a dropped namespace cannot reach a new one of
   the same name;
+- a name never leads to two namespaces that serve the same key. So a namespace is *suspended* in all its shards before
+  it is dropped or renamed. A flush needs no such step, because each key stays in its shard;
 - a pinned namespace keeps all its keys in one slot, which follows from its number. So it is placed on a shard by
   skipping numbers, and it is pinned or sharded for as long as it exists.
 """
@@ -36,6 +38,9 @@ is the upper bound of its records, and must still fit into 32 bits.
 """
 _ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
 
+Suspensions = set[tuple[int, int]]
+"""The number and the `suspended_epoch` of each of some suspended namespaces."""
+
 
 @dataclass(slots=True, frozen=True)
 class NamespaceChange:
@@ -62,6 +67,8 @@ class NamespaceChange:
             old.keys_max if self.keys_max is None else min(self.keys_max or UNLIMITED, UNLIMITED),
             old.eviction if self.eviction is None else self.eviction,
             old.default_ttl_ms if self.default_ttl_ms is None else self.default_ttl_ms,
+            old.renamed_epoch,
+            old.suspended_epoch,
         )
         if new.default_ttl_ms > TTL_MS_MAX:
             raise bad_ttl_error(new.default_ttl_ms)
@@ -105,7 +112,7 @@ class NamespaceList:
         check_name(name)
         if (old := self.by_name.get(name)) is not None:
             _check_kind(old, settings)
-            if old != settings.apply_to(Namespace(old.number, name)):
+            if old != settings.apply_to(_with_settings_of(Namespace(), old)):
                 raise PreconditionFailed(
                     f"namespace {name} exists with other settings: `raftcache namespace set {name}` changes them"
                 )
@@ -124,14 +131,14 @@ class NamespaceList:
         """
         old = self.named(name)
         _check_kind(old, change)
-        new = change.apply_to(old)
-        return self if new == old else replace(self, epoch=self.epoch + 1, by_name=self.by_name | {name: new})
+        return self._with([change.apply_to(old)])
 
     def with_flushed(self, numbers: list[int], shards: Sequence[SlotRanges] = (_ALL_SLOTS,)) -> "NamespaceList":
         """Returns the list with each namespace in `numbers` replaced by an empty one that has the same name and
         settings, and a new number. This implements Redis' FLUSHDB and FLUSHALL.
 
-        `shards` has the slots of each shard. A pinned namespace stays on its shard, usually in another slot.
+        `shards` has the slots of each shard, or of each child if it is being split. A pinned namespace stays on its
+        shard, usually in another slot.
 
         Raises: `InvalidRequest` for the default namespace; `PreconditionFailed` if no number is left.
         """
@@ -140,7 +147,7 @@ class NamespaceList:
             if old.number in numbers:
                 own = next((ranges for ranges in shards if _is_pinned_in(old.number, ranges)), _ALL_SLOTS)
                 number = listed._new_number(own if is_pinned(old.number) else None)
-                by_name = listed.without(old).by_name | {old.name: replace(old, number=number)}
+                by_name = listed.without(old).by_name | {old.name: _with_settings_of(old, Namespace(number, old.name))}
                 listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name)
         return listed
 
@@ -157,9 +164,7 @@ class NamespaceList:
             if name in self.by_name:
                 raise PreconditionFailed(f"namespace {new_name} exists: drop it first, or choose another name")
             return self
-        renamed = replace(self.named(name), name=new_name)
-        listed = [renamed if each.name == name else each for each in self.by_name.values()]
-        return replace(self, epoch=self.epoch + 1, by_name={each.name: each for each in listed})
+        return self._with([self._renamed(name, to=new_name)])
 
     def with_replaced(self, name: str, *, replacement: str, old_name: str) -> "NamespaceList":
         """Returns the list in which the namespace `name` is called `old_name`, and `replacement` has its name and its
@@ -176,19 +181,58 @@ class NamespaceList:
             if replacement in self.by_name:
                 raise PreconditionFailed(f"namespace {old_name} exists: drop it first")
             return self
-        renamed = {name: replace(old, name=old_name), replacement: replace(old, number=self.named(replacement).number)}
-        listed = [renamed.get(each.name, each) for each in self.by_name.values()]
-        return replace(self, epoch=self.epoch + 1, by_name={each.name: each for each in listed})
+        return self._with(
+            [self._renamed(name, to=old_name), _with_settings_of(old, self._renamed(replacement, to=name))]
+        )
+
+    def with_suspended(self, namespaces: list[Namespace]) -> "NamespaceList":
+        """Returns the list in which these of its namespaces are suspended. A running suspension keeps its epoch."""
+        return self._with(
+            [replace(each, suspended_epoch=self.epoch + 1) for each in namespaces if not each.suspended_epoch]
+        )
+
+    def with_resumed(self, suspensions: Suspensions) -> "NamespaceList":
+        """Returns the list in which these suspensions have ended. Later ones of the same namespaces go on."""
+        ended = [each for each in self.by_name.values() if (each.number, each.suspended_epoch) in suspensions]
+        return self._with([replace(each, suspended_epoch=0) for each in ended])
+
+    def suspensions(self) -> Suspensions:
+        """Returns the suspensions that are in force."""
+        return {(each.number, each.suspended_epoch) for each in self.by_name.values() if each.suspended_epoch}
+
+    def losing_names_in(self, later: "NamespaceList") -> list[Namespace]:
+        """Returns the namespaces of this list that `later` lacks, or has under another name."""
+        names = {each.number: name for name, each in later.by_name.items()}
+        return [each for each in self.by_name.values() if names.get(each.number) != each.name]
 
     def without(self, namespace: Namespace) -> "NamespaceList":
         """Returns the list without `namespace`. It is matched by number, so a newer namespace of the same name stays.
 
-        Raises: `InvalidRequest` for the default namespace.
+        Raises: `InvalidRequest` for the default namespace; `PreconditionFailed` if it was renamed or replaced.
         """
         if namespace.name == DEFAULT_NAME:
             raise InvalidRequest("the default namespace cannot be dropped", metadata={"field": "name"})
+        self.check_not_renamed(namespace)
         others = {name: other for name, other in self.by_name.items() if other.number != namespace.number}
         return self if others == self.by_name else replace(self, epoch=self.epoch + 1, by_name=others)
+
+    def check_not_renamed(self, earlier: Namespace) -> None:
+        """Raises `PreconditionFailed` if a rename has parted the name and the number of `earlier`, which comes from an
+        older list. A repeated flush or drop would otherwise delete the wrong keys.
+        """
+        for each in self.by_name.values():
+            if each.renamed_epoch and (each.name == earlier.name) != (each.number == earlier.number):
+                raise PreconditionFailed(f"namespace {earlier.name} was renamed or replaced meanwhile: try again")
+
+    def _renamed(self, name: str, *, to: str) -> Namespace:
+        """Returns the namespace `name` as the next version of the list has it under a new name."""
+        return replace(self.named(name), name=to, renamed_epoch=self.epoch + 1, suspended_epoch=0)
+
+    def _with(self, changed: list[Namespace]) -> "NamespaceList":
+        """Returns the list in which each of `changed` replaces the namespace of the same number."""
+        by_number = {each.number: each for each in [*self.by_name.values(), *changed]}
+        by_name = {each.name: each for each in by_number.values()}
+        return self if by_name == self.by_name else replace(self, epoch=self.epoch + 1, by_name=by_name)
 
     def _with_fewest_pinned(self, shards: Sequence[SlotRanges]) -> SlotRanges:
         """Returns the slots of all those `shards` that hold the fewest pinned namespaces."""
@@ -228,6 +272,11 @@ def kind_of(number: int) -> str:
     return "pinned" if is_pinned(number) else "sharded"
 
 
+def _with_settings_of(model: Namespace, namespace: Namespace) -> Namespace:
+    """Returns `namespace` with the limits, the eviction policy and the default TTL of `model`."""
+    return NamespaceChange(*model.limits(), model.eviction, model.default_ttl_ms).apply_to(namespace)
+
+
 def _is_pinned_in(number: int, ranges: SlotRanges) -> bool:
     """Returns whether the namespace with this number is pinned to one of the slots in `ranges`."""
     slot = pinned_slot(number)
@@ -257,6 +306,8 @@ class _StoredNamespace(Struct):
     keys_max: int
     eviction: Eviction
     default_ttl_ms: int
+    renamed_epoch: int
+    suspended_epoch: int
 
 
 class StoredNamespaces(Struct):

@@ -3,7 +3,7 @@
 - `controller`: starts the parts below when this node becomes the catalog's leader, and stops them when its term ends.
 - `job_runner`: advances the open jobs, such as replica moves, drains and decommissions.
 - `node_replacement`: replaces a member automatically when a new node appears with its name and address.
-- `quota_allocator`: sends the list of namespaces to the shards, each with its share of the namespaces' limits.
+- `quota_allocator`: sends each shard its share of the namespaces' limits.
 - `quota_shares`: the arithmetic that divides one limit over the shards.
 - `balancer`: rebuilds lost replicas, spreads replicas and leaders evenly over the nodes, and decides on splits.
 

@@ -75,13 +75,6 @@ class Controller:
             parts.quota_allocator.tick()
             self._tick_balancer(parts)
 
-    def allocate_quotas_now(self) -> None:
-        """Begins to send a changed list of namespaces and their quotas to the shards without waiting for the next timer
-        tick. It does nothing unless this node leads the shard that stores the cluster metadata.
-        """
-        if (parts := self._follow_term()) is not None:
-            parts.quota_allocator.tick()
-
     def notices(self) -> list[str]:
         """Returns messages for `raftcache status` about what the balancer should do and cannot, such as rebuilding a
         dead node's replicas.

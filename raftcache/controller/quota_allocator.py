@@ -1,5 +1,4 @@
-"""Sends the list of namespaces to the shards, and divides each namespace's limits over them. It runs on the catalog's
-leader.
+"""Divides each namespace's limits over the shards. It runs on the catalog's leader.
 
 An allocation is what one shard gets: the settings of all namespaces, and its share of each limit.
 
@@ -21,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftcache.controller.quota_shares import QuotaClaim, first_share, ideal_shares, next_shares
+from raftcache.controller.quota_shares import QuotaClaim, ideal_shares, next_shares, scaled_share
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.cache.namespace_usage import (
@@ -75,8 +74,7 @@ class QuotaAllocator:
     """Divides the byte and key limits of each namespace over the shards according to their usage, and sends each shard
     its shares.
 
-    It also brings new, changed and dropped namespaces to the shards. An instance lives for one `term` in which this
-    node leads the catalog (shard 0).
+    An instance lives for one `term` in which this node leads the catalog (shard 0).
     """
 
     def __init__(
@@ -126,7 +124,7 @@ class QuotaAllocator:
         registry, clock = self._registry, self._env.clock
         others = sorted(node for node in registry.metadata.nodes if node != registry.node)
         own = read_reports(node_usage(registry, clock, leaders_only=True))
-        round_ = self._round = UsageRound(set(others), own, len(registry.metadata.shard_slots()))
+        round_ = self._round = UsageRound(set(others), own, len(registry.owners))
         deadline_ns = clock.monotonic_ns() + RPC_TIMEOUT_NS
         for node in others:
             on_reply = partial(self._on_reply, round_, node)
@@ -177,7 +175,9 @@ class QuotaAllocator:
         confirmed = {
             shard
             for shard, report in reports.items()
-            if report.allotment.stamp == (self._term, self._sent.get(shard, -1))
+            if shard in self._sent
+            and report.allotment.stamp[0] == self._term
+            and report.allotment.stamp[1] >= self._sent[shard]
             and report.allotment.epoch == listed.epoch
         }
         settled = len(confirmed) == len(slots)
@@ -263,8 +263,7 @@ class _QuotaSplit:
         is_new = set(known) == {UNLIMITED} and not any(claim.used for claim in claims)
         if self._complete and limit not in known and not is_new:
             return ideal_shares(limit, claims, evicts=evicts)
-        # A new limit is divided by slots. Without current reports from all shards, each keeps its part of an old one.
         return [
-            first_share(limit, ranges) if old == UNLIMITED else claim.share * limit // old
+            scaled_share(limit, ranges, old_limit=old, old_share=claim.share)
             for ranges, old, claim in zip(self._ranges, known, claims, strict=True)
         ]

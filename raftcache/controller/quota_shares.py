@@ -13,6 +13,7 @@ from typing import Final
 
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.tables.namespaces import UNLIMITED
 
 MARGIN_PARTS: Final = 16
 """In a namespace that evicts, a shard asks for its usage plus 1/16 as headroom. More would waste cache space in shards
@@ -47,6 +48,15 @@ def first_share(limit: int, ranges: SlotRanges) -> int:
     the shards have got theirs.
     """
     return sum([limit * hi // SLOT_COUNT - limit * lo // SLOT_COUNT for lo, hi in ranges])
+
+
+def scaled_share(limit: int, ranges: SlotRanges, *, old_limit: int, old_share: int) -> int:
+    """Returns a shard's share of `limit` if the usage of the other shards is unknown. It keeps its part of an old
+    limit, and a new one is divided by slots.
+    """
+    if limit == UNLIMITED:
+        return UNLIMITED
+    return first_share(limit, ranges) if old_limit == UNLIMITED else old_share * limit // old_limit
 
 
 def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:

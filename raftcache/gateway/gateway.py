@@ -178,7 +178,14 @@ class Gateway:
         slot = operation.check(self.kv_limits)
         self.admit(peer, method, operation, stamp)
         return Request(
-            None, operation, slot, deadline_ns, stamp=stamp, consistency=consistency, traceparent=self.traceparent(peer)
+            None,
+            operation,
+            slot,
+            deadline_ns,
+            stamp=stamp,
+            consistency=consistency,
+            namespaces_epoch=self.routes.namespaces_epoch(),
+            traceparent=self.traceparent(peer),
         )
 
     def admit(self, peer: Peer, method: str, operation: Operation, stamp: SessionStamp | None = None) -> None:

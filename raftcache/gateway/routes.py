@@ -124,6 +124,10 @@ class Routes(Protocol):
         """Returns the name of the namespace with this number, or "" if there is none any more."""
         ...
 
+    def namespaces_epoch(self) -> int:
+        """Returns the epoch of the list in which `namespace` looks names up, for `Request.namespaces_epoch`."""
+        ...
+
 
 class MetadataRoutes:
     """Tells the gRPC and Redis servers which shard owns a slot and which node leads a shard, from this node's copy of
@@ -240,3 +244,7 @@ class MetadataRoutes:
         if listed is not self._named:
             self._named, self._names = listed, {each.number: name for name, each in listed.by_name.items()}
         return self._names.get(number, "")
+
+    def namespaces_epoch(self) -> int:
+        """Returns the epoch of this node's list of namespaces."""
+        return self._metadata().namespaces.epoch

@@ -6,6 +6,7 @@ talk to.
 - `status`: what a node reports about itself and its replicas.
 - `relay`: carries messages between the protocol servers, such as the Redis server, of different nodes.
 - `leader_reader`: lets a protocol server read the keys of a shard that this node leads, without waiting.
+- `namespace_sync`: brings the list of namespaces to the shards, and finds out when they have it.
 - `namespaces`: lets a protocol server change the list of namespaces for its clients.
 - `auth_sync`: gives the authorizer the current users and roles, and notices when they may be out of date.
 - `admin`: the calls of operators, which any node answers for the whole cluster.

@@ -31,6 +31,7 @@ from raftcache.controller.controller import Controller
 from raftcache.controller.job_runner import COUNT_LED_SHARDS, count_led_shards
 from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
+from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.raft.messages import (
     AppendEntries,
     Heartbeat,
@@ -205,6 +206,10 @@ class Engine:
         )
         self.page_gc = PageGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
+        self.namespace_sync = NamespaceSync(
+            env, self.registry, self.space_guard, self.internal_proposals, self.replicated_metadata
+        )
+        self.metadata_cache.subscribers.append(self.namespace_sync.on_metadata)
         self.splitter = Splitter(
             SplitContext(
                 env,
@@ -261,7 +266,7 @@ class Engine:
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
-        serve(rpcs.SUSPEND_CACHING, self.client_caches.suspend_namespace)
+        serve_deferred(rpcs.ADOPT_NAMESPACES, self.namespace_sync.on_request)
         serve(rpcs.SHARD_CLOSED, self.splitter.on_closed_notice)
         serve_deferred(SPLIT_POINTS, self.split_points.on_points_request)
         serve(SLOT_SAMPLES, self.split_points.on_samples_request)
@@ -640,6 +645,7 @@ class Engine:
         self.reconciler.start_timers()
         every(1, self.load_reporter.tick)
         every(1, self.controller.tick)
+        every(1, self.namespace_sync.tick)
         every(1, self.namespace_gc.tick)
         every(1, self.page_gc.tick)
         every(1, self.backups.tick)

@@ -176,7 +176,7 @@ class LeaderReader:
         """
         self.check_leader()
         namespaces = self._machine.namespaces
-        if absence := namespaces.failure_if_missing(namespace):
+        if absence := namespaces.refusal(namespace):
             raise error_of(absence.reason, absence.message, definite=True)
         if self._has_moved():
             self.is_snapshot = False

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.statemachine.operations import Operation, Result, SessionStamp
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
 
 
@@ -98,6 +99,10 @@ class Request:
     """
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
+    namespaces_epoch: int = ANY_EPOCH
+    """The epoch of the list in which the operation's namespace was looked up. The router replaces the default by the
+    node's current epoch. So a write that may be submitted later than its lookup must set this.
+    """
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the span on the node that forwarded the request. Empty if there
     is none.

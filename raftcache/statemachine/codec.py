@@ -1,7 +1,7 @@
 """The binary format of log entries, and of the operations that nodes forward to each other.
 
-The payload of a log entry is a *batch*: a version, the shard time, the wall-clock time, and its commands in order.
-`operations/fields.py` has the layout of one command.
+The payload of a log entry is a *batch*: a version, the shard time, the wall-clock time, the epoch of the list of
+namespaces, and its commands in order. `operations/fields.py` has the layout of one command.
 
 Rules of this file:
 - Decoding is strict and canonical: whatever decodes encodes back to the same bytes. Other input raises
@@ -32,6 +32,7 @@ from raftcache.statemachine.operations.operation import (
     read_operation,
     write_operation,
 )
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 
 __all__ = [
     "MalformedBytes",
@@ -45,7 +46,7 @@ __all__ = [
     "encode_result",
 ]
 
-BATCH_VERSION = 3
+BATCH_VERSION = 4
 OPERATION_VERSION = 1
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
@@ -55,7 +56,9 @@ _BATCH: Final = Struct(">BQI")
 """The header of a batch: version, shard time of the proposal in milliseconds, and number of commands."""
 _TIME_OF_DAY: Final = Struct(">QQ")
 """The lower and upper bound of the wall-clock time at a proposal, according to the voters' clocks."""
-_COMMANDS_AT: Final = _BATCH.size + _TIME_OF_DAY.size
+_EPOCH: Final = Struct(">Q")
+_EPOCH_AT: Final = _BATCH.size + _TIME_OF_DAY.size
+_COMMANDS_AT: Final = _EPOCH_AT + _EPOCH.size
 _PUT: Final = TAG_BY_OPERATION[Put]
 _PUT_MANY: Final = TAG_BY_OPERATION[PutMany]
 
@@ -109,12 +112,17 @@ def put_run_of(puts: PutMany, first: SessionStamp) -> PutRun:
 
 
 def encode_batch(
-    commands: Sequence[Command | PutRun], *, proposed_ms: int, time_of_day: tuple[int, int] = (0, 0)
+    commands: Sequence[Command | PutRun],
+    *,
+    proposed_ms: int,
+    time_of_day: tuple[int, int] = (0, 0),
+    namespaces_epoch: int = ANY_EPOCH,
 ) -> bytes:
     """Serializes commands into the payload of one Raft log entry. It takes about 1 microsecond for each plain put.
 
     `proposed_ms` is the shard's clock at the proposal. `time_of_day` is the earliest and the latest that the wall-clock
-    time can be at that moment, in milliseconds since 1970; `(0, 0)` means unknown.
+    time can be at that moment, in milliseconds since 1970; `(0, 0)` means unknown. `namespaces_epoch` is the epoch of
+    the list in which the commands' namespaces were looked up.
 
     Raises: `ValueError` if a number does not fit its field.
     """
@@ -155,7 +163,11 @@ def encode_batch(
             else:
                 write_operation(FieldWriter(parts, command.slot, stamp), operation)
         assert count <= COMMANDS_PER_BATCH_MAX, f"{count} commands, at most {COMMANDS_PER_BATCH_MAX}"
-        parts[0] = _BATCH.pack(BATCH_VERSION, proposed_ms, count) + _TIME_OF_DAY.pack(*time_of_day)
+        parts[0] = (
+            _BATCH.pack(BATCH_VERSION, proposed_ms, count)
+            + _TIME_OF_DAY.pack(*time_of_day)
+            + _EPOCH.pack(namespaces_epoch)
+        )
         return b"".join(parts)
     except struct_error as error:
         raise ValueError(f"a batch of {len(commands)} commands cannot be encoded: {error}") from error
@@ -253,6 +265,12 @@ def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
     assert isinstance(put, Put), type(put)
     assert stamp is not None, "a run begins without a stamp"
     return PutRun([put.key, key], [put.value, value], [first.slot, slot], stamp)
+
+
+def namespaces_epoch_of(data: bytes) -> int:
+    """Returns the `namespaces_epoch` of a log entry that `decode_batch` has accepted."""
+    epoch: int = _EPOCH.unpack_from(data, _EPOCH_AT)[0]
+    return epoch
 
 
 def adds_data(data: bytes) -> bool:

@@ -43,7 +43,7 @@ from raftcache.errors import (
     WrongType,
 )
 from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
-from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
+from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, namespaces_epoch_of, time_of_day_of
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
@@ -104,7 +104,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
     value_bytes,
 )
-from raftcache.statemachine.retries import digest_of_operation, is_compared, is_retry
+from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
 from raftcache.statemachine.scan import scan
 from raftcache.statemachine.tables.changes import ChangeList, ChangeSubscriber
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
@@ -119,7 +119,7 @@ from raftcache.statemachine.tables.meta import (
     count_usage,
     hash_metadata,
 )
-from raftcache.statemachine.tables.namespaces import NamespaceTable
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH, NamespaceTable
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain, shard_of_session
 from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.write_set import WriteSet
@@ -210,6 +210,8 @@ class StateMachine:
         self._sessions = SessionTable.load(records, self.shard, state.session_number)
         self._halted = False
         """Whether a step of apply is running. It stays true if the step raised, which blocks all further use."""
+        self._namespaces_epoch = ANY_EPOCH
+        """The epoch of the list of namespaces under which the commands of the current entry were made."""
         self._steps: Iterator[None] | None = None
         """The generator that applies the rest of a paused entry, or None between entries."""
         self.pauses = 0
@@ -420,6 +422,7 @@ class StateMachine:
         keys.time_of_day_ms, latest_ms = time_of_day_of(data)
         if latest_ms or self.time_of_day_ms:
             self.time_of_day_ms = latest_ms or self.time_of_day_ms + passed_ms
+        self._namespaces_epoch = namespaces_epoch_of(data)
         self._steps = self._apply_commands(commands, index, 0, self._results)
         return self._step(work_bytes_max)
 
@@ -493,7 +496,7 @@ class StateMachine:
                 results.append(self._commit_once(command, operation, index, position))
                 position += len(operation.replies) - 1
             else:
-                results.append(self._execute(command, index, position))
+                results.append(self._execute(command, index, position, self._namespaces_epoch))
             if keys.pending_work is not None:
                 yield from self._finish_command(keys.pending_work)
                 if type(result := results[-1]) is WriteResult:
@@ -524,9 +527,9 @@ class StateMachine:
         if not isinstance(admitted, ShardSession):
             self._keys.work_bytes += value_bytes(admitted)
             cached = self._sessions.cached_digest(stamp) if is_compared(stamp) else None
-            return admitted if cached is None or is_retry(command.operation, cached) else _STAMP_REUSED
-        result = self._execute(command, index, position)
-        if _is_final(result):
+            return admitted if cached is None else retry_refusal(command.operation, cached) or admitted
+        result = self._execute(command, index, position, self._namespaces_epoch)
+        if self._is_final(result):
             digest = digest_of_operation(command.operation) if is_compared(stamp) and not is_plain(result) else b""
             self._sessions.cache_reply(admitted, stamp.sequence, result, digest)
         return result
@@ -551,13 +554,13 @@ class StateMachine:
             # A later stamp of the commit may have acknowledged an earlier one.
             if commit.replies[at][0].sequence < session.first_unacked:
                 return _STAMP_NOT_NEW
-        result = self._execute(command, index, position)
+        result = self._execute(command, index, position, self._namespaces_epoch)
         if type(result) is WriteResult and result.succeeded:
             for at, session in enumerate(sessions):
                 stamp, reply = commit.replies[at]
                 cached = WriteResult(result.revision, True, KeyEntry(b"", reply, 0, Revision(0), Revision(0)))
                 self._sessions.cache_reply(session, stamp.sequence, cached)
-        elif alone and type(result) is Failure and _is_final(result):
+        elif alone and type(result) is Failure and self._is_final(result):
             self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
         return result
 
@@ -577,7 +580,7 @@ class StateMachine:
                 results.append(admitted)
                 return
             session = admitted
-        result = self._execute(command, index, position)
+        result = self._execute(command, index, position, self._namespaces_epoch)
         if not isinstance(result, Failure):
             existed: list[bool] = []
             self.mid_command, pauses = True, self.pauses
@@ -589,7 +592,7 @@ class StateMachine:
             if self.pauses > pauses:
                 self._pause_at = 0  # The reads that have waited get their turn before the next command.
             result = WriteResult(table.revision, True, KeyEntry(b"", bytes(existed), 0, Revision(0), Revision(0)))
-        if stamp is not None and session is not None and _is_final(result):
+        if stamp is not None and session is not None and self._is_final(result):
             self._sessions.cache_reply(session, stamp.sequence, result)
         results.append(result)
 
@@ -606,11 +609,13 @@ class StateMachine:
             return
         slots, owned = slots_in(namespace, keys), table.owned
         refused: list[int] = []
-        failure = absence = self.namespaces.failure_if_missing(namespace)
+        failure = absence = self.namespaces.refusal(namespace, self._namespaces_epoch)
         for lo in range(0, len(keys), PUTS_AT_ONCE):
             hi = min(lo + PUTS_AT_ONCE, len(keys))
-            if table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace) and all(
-                owned[slot] for slot in slots[lo:hi]
+            if (
+                absence is None
+                and table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace)
+                and all(owned[slot] for slot in slots[lo:hi])
             ):
                 yield from self._put_all(puts, slots, lo, hi)
                 continue
@@ -679,6 +684,8 @@ class StateMachine:
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
             return None
         if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
+            return None
+        if self.namespaces.refusal(run.namespace, self._namespaces_epoch):
             return None
         if not self._keys.has_quota_for_all(run.keys, run.values, run.namespace):
             return None
@@ -876,12 +883,12 @@ class StateMachine:
         """
         return self._keys.hid_early
 
-    def read(self, operation: Operation, slot: Slot, now_ms: int = 0) -> Result:
+    def read(self, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH) -> Result:
         """Executes a read on the applied state, and returns its result or a `Failure`.
 
         The caller must have made sure that the state is fresh enough. Keys that expire by the shard time `now_ms` count
         as absent. The read is refused if the shard does not own `slot`; a scan of the whole shard passes `SHARD_WIDE`.
-        Scan pages are capped by this node's limits.
+        It is also refused if its namespace was renamed after `namespaces_epoch`. Scan pages are capped by this node's limits.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -896,7 +903,7 @@ class StateMachine:
                     return self._wrong_shard(slot)
             if len(key) > ASKED_KEY_BYTES_MAX or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
                 return self._failed_check(operation)
-            if absence := self._keys.namespaces.failure_if_missing(namespace):
+            if absence := self._keys.namespaces.refusal(namespace, namespaces_epoch):
                 return absence
             if type(operation) is Get:
                 entry = self._keys.get(key, namespace)
@@ -914,12 +921,12 @@ class StateMachine:
         if type(operation) is CheckUnchanged:
             if not self._keys.owned[slot]:
                 return self._wrong_shard(slot)
-            return self.namespaces.failure_if_missing(operation.namespace) or operation.read(self._keys)
+            return self.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
         if isinstance(operation, (PickKey, KeyspaceRead)):
-            return self.namespaces.failure_if_missing(operation.namespace) or operation.read(self._keys)
+            return self.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
         if isinstance(operation, LeaseOperation):
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
-            return self._execute(Command(operation, slot), self.applied_index, 0)
+            return self._execute(Command(operation, slot), self.applied_index, 0, namespaces_epoch)
         assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
         if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
             return self._wrong_shard(slot)
@@ -928,7 +935,9 @@ class StateMachine:
             or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED_NAMESPACE
         ):
             return self._failed_check(operation)
-        return self.namespaces.failure_if_missing(operation.namespace) or scan(self._keys, operation, self._limits)
+        return self.namespaces.refusal(operation.namespace, namespaces_epoch) or scan(
+            self._keys, operation, self._limits
+        )
 
     def first_keys(self, namespace: int, most: int) -> list[bytes]:
         """Returns the first `most` stored keys of `namespace`, including expired ones. Raises: `Corruption`."""
@@ -971,7 +980,7 @@ class StateMachine:
 
     # --- Commands ---
 
-    def _execute(self, command: Command, index: Index, position: int) -> Result:
+    def _execute(self, command: Command, index: Index, position: int, namespaces_epoch: int) -> Result:
         """Checks and executes one command, and returns its result.
 
         A command that returns a `Failure` has changed nothing.
@@ -984,7 +993,8 @@ class StateMachine:
                 # Accounted to the wrong slot, the record would fail every later verification.
                 return _misrouted_failure(key, command.slot)
             names, values = [key], [operation.value]
-            if keys.has_quota_for_all(names, values, operation.namespace):
+            is_served = keys.namespaces.refusal(operation.namespace, namespaces_epoch) is None
+            if is_served and keys.has_quota_for_all(names, values, operation.namespace):
                 if not keys.owned[command.slot]:
                     return self._wrong_shard(command.slot)
                 keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
@@ -1000,9 +1010,9 @@ class StateMachine:
             elif not (self.is_open or isinstance(operation, (SplitOperation, CloseSession))):
                 return self._not_open_failure()
             if isinstance(operation, (KeyOperation, Transaction, OptimisticCommit)):
-                return self._evaluate(operation)
+                return self.namespaces.refusal(operation.namespace, namespaces_epoch) or self._evaluate(operation)
             if isinstance(operation, LeaseOperation):
-                return self.namespaces.failure_if_missing(operation.key_namespace()) or operation.execute(keys)
+                return self.namespaces.refusal(operation.key_namespace(), namespaces_epoch) or operation.execute(keys)
         except (InvalidRequest, LeaseExpired, Fenced) as refusal:
             return Failure(refusal.reason, refusal.message)
         match operation:
@@ -1014,11 +1024,11 @@ class StateMachine:
                 return results[0]
             case DeleteKeys():
                 # It is only checked here, because `_apply_deletes` must be able to pause between its keys.
-                return self.namespaces.failure_if_missing(operation.namespace) or WriteResult(keys.revision)
+                return self.namespaces.refusal(operation.namespace, namespaces_epoch) or WriteResult(keys.revision)
             case DeleteMany():
-                return self.namespaces.failure_if_missing(operation.namespace) or operation.execute(keys)
+                return self.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.execute(keys)
             case Restore():
-                return self.namespaces.failure_if_missing(operation.namespace) or operation.execute(keys)
+                return self.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.execute(keys)
             case MaintenanceOperation():
                 if operation.term == self._term:
                     operation.execute(keys)
@@ -1046,12 +1056,10 @@ class StateMachine:
     def _evaluate(self, operation: KeyOperation | Transaction | OptimisticCommit) -> Result:
         """Executes an operation with its writes buffered, and applies them if the namespace's quota allows it.
 
-        Returns the operation's result, or a `Failure` if the namespace is missing or full.
+        Returns the operation's result, or a `Failure` if the namespace is full.
 
         Raises: `InvalidRequest`, `LeaseExpired` or `Fenced`, before anything is written.
         """
-        if absence := self.namespaces.failure_if_missing(operation.namespace):
-            return absence
         state = WriteSet(self._keys, operation.namespace)
         result = operation.evaluate(state)
         if refusal := self._keys.over_quota(state.writes, operation.namespace, state.collections):
@@ -1107,6 +1115,14 @@ class StateMachine:
             return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")
         return self._sessions.admit(stamp, index, position)
 
+    def _is_final(self, result: Result) -> bool:
+        """Returns whether the client's session keeps `result` as the reply to all other attempts of the write.
+
+        It keeps `WrongShard` too, because another attempt may name another slot if its namespace has changed. A shard
+        that is not open refuses every attempt anyway.
+        """
+        return type(result) is not Failure or (self.is_open and result.reason != Unavailable.reason)
+
     def _failed_check(self, operation: Operation) -> Failure:
         """Returns the `Failure` for an operation that is already known to fail its own `check`."""
         try:
@@ -1116,20 +1132,8 @@ class StateMachine:
         raise AssertionError(f"{type(operation).__name__} was refused, and the check finds nothing")
 
 
-def _is_final(result: Result) -> bool:
-    """Returns whether `result` is cached in the client's session as the reply to all retries of a write.
-
-    It is not if another attempt with the same sequence number may succeed: after a wrong or unavailable shard.
-    """
-    return type(result) is not Failure or result.reason not in (WrongShard.reason, Unavailable.reason)
-
-
 _STAMP_NOT_NEW = Failure(
     SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
-)
-_STAMP_REUSED = Failure(
-    InvalidRequest.reason,
-    "the session has used this sequence number for another operation, or for other keys; nothing was changed",
 )
 _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
 

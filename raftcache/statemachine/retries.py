@@ -9,10 +9,12 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final
 
+from raftcache.errors import InvalidRequest, SessionExpired
 from raftcache.ids import NO_USER, REDIS_SERVER
 from raftcache.statemachine.operations import (
     CompareAndSwap,
     Delete,
+    Failure,
     Operation,
     Put,
     RevokeLease,
@@ -23,8 +25,19 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.operations.operation import TAG_BY_OPERATION
 from raftcache.statemachine.tables.sessions import DIGEST_BYTES
 
-_ACCESS: Final = Struct(">I???I")
-"""One key of an operation in its digest: the namespace, whether it is read, written or a lock, and its length."""
+_ACCESS: Final = Struct(">???I")
+"""One key of an operation in its digest: whether it is read, written or a lock, and its length."""
+_HASH_BYTES: Final = DIGEST_BYTES - 4
+"""The bytes of a digest that come before the number of the namespace."""
+
+_STAMP_REUSED: Final = Failure(
+    InvalidRequest.reason,
+    "the session has used this sequence number for another operation, or for other keys; nothing was changed",
+)
+_OTHER_NAMESPACE: Final = Failure(
+    SessionExpired.reason,
+    "an earlier attempt went to another namespace, or to this one before it was flushed or replaced; its result is gone",
+)
 
 
 def is_compared(stamp: SessionStamp) -> bool:
@@ -38,7 +51,8 @@ def is_compared(stamp: SessionStamp) -> bool:
 
 
 def digest_of_operation(operation: Operation) -> bytes:
-    """Returns a cryptographic hash of the type of `operation`, of its keys, and of how it uses each.
+    """Returns a cryptographic hash of the type of `operation`, of its keys, and of how it uses each, followed by
+    its namespace.
 
     Operations with equal digests need the same rights, and have results of the same form.
     """
@@ -47,18 +61,22 @@ def digest_of_operation(operation: Operation) -> bytes:
         for branch in (operation.then, operation.otherwise):
             tags += [TAG_BY_OPERATION[type(inner)] for inner in branch]
             tags.append(0)
-    parts = [bytes(tags)]
+    parts, namespace = [bytes(tags)], 0
     for access in operation.accesses():
-        parts.append(_ACCESS.pack(access.namespace, access.reads, access.writes, access.is_lock, len(access.lo)))
+        namespace = access.namespace
+        parts.append(_ACCESS.pack(access.reads, access.writes, access.is_lock, len(access.lo)))
         parts.append(access.lo)
-    return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
+    return blake2b(b"".join(parts), digest_size=_HASH_BYTES).digest() + namespace.to_bytes(4, "big")
 
 
-def is_retry(operation: Operation, digest: bytes) -> bool:
-    """Returns whether `operation` matches the write whose reply is cached, and so may get that reply. `digest` is that
-    write's `digest_of_operation`. It is empty if the reply is only a revision; then every type of operation that can
-    have such a reply matches.
+def retry_refusal(operation: Operation, digest: bytes) -> Failure | None:
+    """Returns why `operation` may not get the reply that is cached under its stamp, or None if it may. `digest` is the
+    first attempt's `digest_of_operation`. It is empty if the reply is only a revision; then every type of operation
+    that can have such a reply matches.
     """
     if not digest:
-        return isinstance(operation, (Put, Delete, CompareAndSwap, Touch, RevokeLease))
-    return digest == digest_of_operation(operation)
+        return None if isinstance(operation, (Put, Delete, CompareAndSwap, Touch, RevokeLease)) else _STAMP_REUSED
+    own = digest_of_operation(operation)
+    if own[:_HASH_BYTES] != digest[:_HASH_BYTES]:
+        return _STAMP_REUSED
+    return None if own == digest else _OTHER_NAMESPACE

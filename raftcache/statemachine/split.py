@@ -89,7 +89,9 @@ def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]
     for share in namespaces.allocation.shares:
         used, stats = namespaces.usage(share.namespace.number), namespaces.stats[share.namespace.number]
         totals.append(
-            NamespaceTotals(used.record_bytes, used.keys, stats.evictions, stats.expirations, stats.creations)
+            NamespaceTotals(
+                used.record_bytes, used.keys, stats.evictions, stats.expirations, stats.creations, stats.changes
+            )
         )
     ((lo, hi),) = ownership.ranges
     clock_ms = max(now_ms, parent.clock_ms)

@@ -195,14 +195,14 @@ def test_newer_versions_are_refused_with_both_versions() -> None:
     operation = bytes([3]) + encode_operation(Put(b"k", b""))[1:]
     result = bytes([4]) + encode_result(Failure("X", ""))[1:]
     for decode, data, found in (
-        (decode_batch, batch, 4),
+        (decode_batch, batch, 5),
         (decode_operation, operation, 3),
         (decode_result, result, 4),
         (decode_outcome, result, 4),
     ):
         with pytest.raises(
             UnsupportedVersion,
-            match=f"version {found}, and this release knows versions up to {3 if decode is decode_batch else 1}",
+            match=f"version {found}, and this release knows versions up to {4 if decode is decode_batch else 1}",
         ):
             decode(data)
 
@@ -231,13 +231,13 @@ def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
         ),
     ]
     expected = (
-        "03" "0000000000000005" "00000002" "0000000000000006" "0000000000000007"
+        "04" "0000000000000005" "00000002" "0000000000000006" "0000000000000007" "0000000000000008"
         "01" "80" "1234" "00000001" "00000001"
         "0000000000000001" "0000000000000002" "0000000000000003" "00000004" "6b" "76"
         "01" "40" "ffff" "00000001" "00000000"
         "00000001" "0000000000000002" "0000000000000003" "00000008" "02" "6b"
     )  # fmt: skip
-    assert expected == encode_batch(commands, proposed_ms=5, time_of_day=(6, 7)).hex()
+    assert expected == encode_batch(commands, proposed_ms=5, time_of_day=(6, 7), namespaces_epoch=8).hex()
     assert "01010100000000000000ff" == encode_result(WriteResult(255)).hex()  # type: ignore[arg-type]
 
 

@@ -238,7 +238,7 @@ def test_keys_of_a_dropped_namespace_stay_hidden() -> None:
     parent.one(Put(LOW, b"v", namespace=OURS))
     parent.allot()
     lower, _ = split(parent)
-    assert "NAMESPACE_NOT_FOUND" == reason_of(lower.ask(Get(LOW, OURS)))
+    assert "NAMESPACE_CHANGED" == reason_of(lower.ask(Get(LOW, OURS)))
 
 
 # --- Shards that are not open -----------------------------------------------------------------------------------------

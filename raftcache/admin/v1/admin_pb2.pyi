@@ -2109,7 +2109,7 @@ Global___ChangeNamespaceResponse: _TypeAlias = ChangeNamespaceResponse  # noqa: 
 
 @_typing.final
 class DropNamespaceRequest(_message.Message):
-    """Drops a namespace. Succeeds if there is none of this name."""
+    """Drops a namespace. Succeeds if there is none of this name. Fails without a change if one of its shards has no leader."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2215,6 +2215,7 @@ class Namespace(_message.Message):
     SILENT_SHARDS_FIELD_NUMBER: _builtins.int
     STATISTICS_HIDDEN_FIELD_NUMBER: _builtins.int
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     used_bytes: _builtins.int
@@ -2235,6 +2236,8 @@ class Namespace(_message.Message):
     """
     pinned_slot: _builtins.int
     """The slot of all its keys, if it is pinned."""
+    version: _builtins.str
+    """An opaque token for ReplaceNamespace, which differs after any change of its keys other than an expiry."""
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
         """Its settings."""
@@ -2262,10 +2265,11 @@ class Namespace(_message.Message):
         silent_shards: _abc.Iterable[_builtins.int] | None = ...,
         statistics_hidden: _builtins.bool = ...,
         pinned_slot: _builtins.int | None = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
     _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015
@@ -2869,22 +2873,30 @@ class ReplaceNamespaceRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     REPLACEMENT_FIELD_NUMBER: _builtins.int
     OLD_NAME_FIELD_NUMBER: _builtins.int
+    IF_VERSION_FIELD_NUMBER: _builtins.int
+    IF_REPLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The namespace to replace. It must not be the default namespace."""
     replacement: _builtins.str
     """The namespace that gets the name."""
     old_name: _builtins.str
     """An unused name for the replaced namespace."""
+    if_version: _builtins.str
+    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`."""
+    if_replacement_version: _builtins.str
+    """The same for `replacement`. So a delayed call cannot put the unfinished copy of a later attempt in place."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         replacement: _builtins.str = ...,
         old_name: _builtins.str = ...,
+        if_version: _builtins.str = ...,
+        if_replacement_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "old_name", b"old_name", "replacement", b"replacement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_replacement_version", b"if_replacement_version", "if_version", b"if_version", "name", b"name", "old_name", b"old_name", "replacement", b"replacement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

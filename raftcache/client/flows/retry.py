@@ -7,8 +7,8 @@ Rules of this file:
 - once the outcome of an attempt is `unknown`, the failure of a later attempt does not prove that the earlier one had no
   effect. Only a real response settles it. The exception is an error of the state machine itself, such as
   INVALID_REQUEST: the session saves that response, so it is also the earlier attempt's;
-- WRONG_SHARD settles it too. It comes from the session's shard, which has found no saved response and will never apply
-  the write. So the write begins again, in a session of the shard that owns its slot now;
+- WRONG_SHARD and NAMESPACE_CHANGED settle it too. They come from the session's shard, which has not applied the write
+  and never will. So the write begins again, in a session of the shard that owns its slot now;
 - a write is not sent again merely because it is slow. Its attempt gets all the remaining time, and ends early only if
   the connection falls silent or the leader changes (`leader_check`);
 - the backoff grows from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The
@@ -37,6 +37,7 @@ from raftcache.errors import (
     IdentityMismatch,
     InvalidRequest,
     LeaseExpired,
+    NamespaceChanged,
     NotLeader,
     QuotaExceeded,
     RaftCacheError,
@@ -142,7 +143,7 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
     attempt may have been applied.
     """
     reason = failure.error.reason
-    if reason == WrongShard.reason and failure.definite:
+    if reason in (WrongShard.reason, NamespaceChanged.reason) and failure.definite:
         return RetryDecision.REROUTE
     if not writes:
         return RetryDecision.RETRY if failure.retryable else RetryDecision.REFUSED
@@ -246,7 +247,7 @@ class RetryState:
             if routes.lists(failure.error.shard if failure.error.shard is not None else self.shard):
                 routes.on_newer_map(endpoint)
             return True
-        if reason == SessionExpired.reason and self._core.options.namespace:
+        if reason in (SessionExpired.reason, NamespaceChanged.reason) and self._core.options.namespace:
             # The session may be of the wrong shard, because the namespace was created anew, pinned or sharded.
             routes.needs_refresh = True
         return reason == SessionExpired.reason

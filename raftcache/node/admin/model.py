@@ -167,6 +167,8 @@ class NamespaceInfo:
     misses: int = 0
     evictions: int = 0
     expirations: int = 0
+    version: str = ""
+    """A token that differs after any change of its keys other than an expiry."""
 
 
 @dataclass(slots=True)

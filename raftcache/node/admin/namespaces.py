@@ -1,32 +1,35 @@
 """The admin calls that create, change, drop and list namespaces.
 
-A change is made once it is in the cluster metadata. The call then waits until all shards and all responding nodes have
-it, so that a script can use a namespace in its next line. If that takes too long, the response says so.
+A change is made once it is in the cluster metadata. The call then waits until the shards and the responding nodes have
+it, so that a script can use a namespace in its next line. No guarantee rests on that wait.
+
+A change that takes a name away from a namespace (drop, rename, replace) has two phases, because the name's next owner
+may lie in other shards:
+
+    suspend it ──► all its shards refuse requests ──► make the change, if the suspension still holds
 """
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
-from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.catalog.shard_change import NewShard, Split
-from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
-from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
+from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
+from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_LOOKUPS, NAMESPACE_USAGE, SUSPEND_CACHING
+from raftcache.shard.rpc.messages import NAMESPACE_LOOKUPS, NAMESPACE_USAGE
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
-PROPAGATION_TIMEOUT_NS: Final = 5_000 * MS
-"""How long a call waits for a namespace change to reach all nodes and shards. A node that missed the update asks within
-2 s, and a shard may be electing a leader.
-"""
 SPLIT_TIMEOUT_NS: Final = 1_000 * MS
 """How long statistics wait for the children of a split to open. That normally takes some milliseconds."""
 
@@ -68,7 +71,7 @@ class NamespaceAdmin:
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
         return await self._wait_until_propagated(
-            listed, f"namespace {name} is created{where}{_idle_policy_note(listed.named(name))}"
+            listed, name, f"namespace {name} is created{where}{_idle_policy_note(listed.named(name))}"
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
@@ -96,19 +99,19 @@ class NamespaceAdmin:
             outcome = "refuses writes that add to it" if namespace.eviction is Eviction.NONE else "evicts the excess"
             excess = f"; with {keys} keys of {size} bytes it is over its limit, and {outcome}"
         return await self._wait_until_propagated(
-            listed, f"namespace {name} is changed{excess}{_idle_policy_note(namespace)}"
+            listed, name, f"namespace {name} is changed{excess}{_idle_policy_note(namespace)}"
         )
 
     async def drop(self, name: str) -> str:
         """Drops a namespace if it exists, waits until the nodes and shards know it, and returns a message for the
         operator.
 
-        Raises: `InvalidRequest` for the default namespace.
+        Raises: `InvalidRequest` for the default namespace; `Unavailable` if one of its shards has no leader.
         """
         namespace = (await self._update(lambda old: old)).by_name.get(name)
-        listed = await self._update(lambda old: old if namespace is None else old.without(namespace))
+        listed = await self._update_names(name, lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
-        return await self._wait_until_propagated(listed, f"namespace {name} {outcome}")
+        return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}")
 
     async def rename(self, name: str, *, new_name: str) -> str:
         """Renames a namespace, waits until the nodes and shards know that, and returns a message for the operator.
@@ -117,46 +120,53 @@ class NamespaceAdmin:
         a shard has no leader.
         """
         listed = await self._update_names(name, lambda old: old.with_renamed(name, new_name=new_name))
-        return await self._wait_until_propagated(listed, f"namespace {name} is called {new_name} now")
+        return await self._wait_until_propagated(listed, new_name, f"namespace {name} is called {new_name} now")
 
-    async def replace(self, name: str, *, replacement: str, old_name: str) -> str:
+    async def replace(
+        self, name: str, *, replacement: str, old_name: str, if_versions: dict[str, str] | None = None
+    ) -> str:
         """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until
         the nodes and shards know that, and returns a message for the operator.
 
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken; `Unavailable` if
-        a shard has no leader.
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if
+        one of the two lacks the `NamespaceInfo.version` that `if_versions` gives for its name;
+        `Unavailable` if a shard has no leader.
         """
         listed = await self._update_names(
-            name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name)
+            name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), if_versions
         )
         kind = kind_of(listed.named(name).number)
         return await self._wait_until_propagated(
-            listed, f"namespace {name} is {kind} now, and the earlier one is {old_name}"
+            listed, name, f"namespace {name} is {kind} now, and the earlier one is {old_name}"
         )
 
-    async def _update_names(self, name: str, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
-        """Applies a `change` of the list of namespaces that takes `name` away from its namespace, and returns the new
-        list. It first makes clients drop the keys of that namespace from their caches.
-        """
-        before = await self._update(lambda old: old)
-        if change(before) is not before:
-            # Writers reach the name's next owner as soon as their node knows of it, without passing any gate.
-            await self._recall_copies(before.named(name).number)
-        return await self._update(change)
+    async def _update_names(
+        self, name: str, change: Callable[[NamespaceList], NamespaceList], if_versions: dict[str, str] | None = None
+    ) -> NamespaceList:
+        """Applies a `change` that takes `name` away from its namespace, in two phases, and returns the new list."""
+        suspended = await self._update(lambda old: old.with_suspended(old.losing_names_in(change(old))))
+        losing = suspended.losing_names_in(change(suspended))
+        if not losing:
+            return suspended
+        suspensions = {(each.number, each.suspended_epoch) for each in losing}
 
-    async def _recall_copies(self, number: int) -> None:
-        """Waits until no client has a key of the namespace with this number in its cache. None can get one for some
-        seconds afterwards. Raises: `Unavailable` if a shard's leader does not confirm that in time.
-        """
-        give_up_ns = self._node.clock.monotonic_ns() + PROPAGATION_TIMEOUT_NS
-        while not is_pinned(number):
-            responses = await self._peers.call_all(self._node.require_engine().metadata.nodes, SUSPEND_CACHING, number)
-            missing = self._shards().difference(*responses.values())
-            if not missing:
-                return
-            if self._node.clock.monotonic_ns() >= give_up_ns:
-                raise Unavailable(f"the leader of shard {min(missing)} does not respond; nothing was changed")
-            await asyncio.sleep(POLL_SECONDS)
+        def change_if_suspended(old: NamespaceList) -> NamespaceList:
+            new = change(old)
+            if any((each.number, each.suspended_epoch) not in suspensions for each in old.losing_names_in(new)):
+                raise Unavailable(f"namespace {name} was flushed or resumed meanwhile; nothing was changed: try again")
+            return new
+
+        try:
+            for each in losing:
+                version = _version(each, await self._await_adoption(suspended, [each], by_nodes=False))
+                if if_versions and if_versions.get(each.name, version) != version:
+                    advice = "stop the clients that write to it, and try again"
+                    raise PreconditionFailed(f"keys of {each.name} were changed while they were copied: {advice}")
+            return await self._update(change_if_suspended)
+        except RaftCacheError:
+            with suppress(RaftCacheError):
+                await self._update(lambda old: old.with_resumed(suspensions))
+            raise
 
     async def describe(self, name: str, visible: Callable[[str], bool] = lambda _: True) -> list[NamespaceInfo]:
         """Returns the settings and statistics of the namespace `name`. If that is empty, it returns those of all
@@ -181,28 +191,27 @@ class NamespaceAdmin:
 
     async def _update(self, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
         """Applies `change` to the list of namespaces in the replicated cluster metadata, and returns the new list."""
+        return (await self._peers.update_metadata(lambda old: old.with_namespaces(change(old.namespaces)))).namespaces
 
-        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
-            changed = change(metadata.namespaces)
-            return metadata if changed is metadata.namespaces else replace(metadata, namespaces=changed)
+    async def _await_adoption(self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool) -> int:
+        """Awaits `NamespaceSync.await_adoption`. Raises: `Unavailable` after `ADOPTION_TIMEOUT_NS`."""
+        sync, numbers = self._node.require_engine().namespace_sync, [each.number for each in namespaces]
+        deadline_ns = self._node.clock.monotonic_ns() + ADOPTION_TIMEOUT_NS
+        changes: int = await wait_for_callback(
+            partial(sync.await_adoption, listed.epoch, numbers, deadline_ns, by_nodes=by_nodes)
+        )
+        return changes
 
-        return (await self._peers.update_metadata(transform)).namespaces
-
-    async def _wait_until_propagated(self, listed: NamespaceList, response: str) -> str:
-        """Waits until all shards and all responding nodes have learned the changed list of namespaces `listed`, so that
-        the change is in effect when the admin call returns.
+    async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
+        """Waits until the responding nodes, and the shards of the namespace `name` if it exists, have the list `listed`.
 
         Returns `response`, the message for the operator. After a timeout it appends a warning to it.
         """
-        give_up_ns = self._node.clock.monotonic_ns() + PROPAGATION_TIMEOUT_NS
-        while True:
-            epoch, reports = await self._collect_usage(leaders=True)
-            behind = self._shards() - {report.shard for report in reports if report.allotment.epoch >= listed.epoch}
-            if not behind and epoch >= listed.epoch:
-                return response
-            if self._node.clock.monotonic_ns() >= give_up_ns:
-                return f"{response}; some shards or nodes do not know it yet, and will follow: see `raftcache status`"
-            await asyncio.sleep(POLL_SECONDS)
+        try:
+            await self._await_adoption(listed, [listed.named(name)] if name in listed.by_name else [], by_nodes=True)
+        except Unavailable:
+            return f"{response}; some shards do not know it yet, and will follow: see `raftcache status`"
+        return response
 
     async def _collect_statistics(self, *, leaders: bool) -> list[ReplicaUsageReport]:
         """Returns the namespace usage reports of all replicas, or only of the shards' leaders if `leaders` is set.
@@ -214,7 +223,7 @@ class NamespaceAdmin:
         give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS
         while True:
             before = self._shards()
-            _, reports = await self._collect_usage(leaders=leaders)
+            reports = await self._collect_usage(leaders=leaders)
             silent = self._shards() - {report.shard for report in reports}
             changes = [registry.metadata.shards[shard].change for shard in silent]
             is_splitting = silent - before or any(isinstance(change, Split | NewShard) for change in changes)
@@ -222,20 +231,16 @@ class NamespaceAdmin:
                 return reports
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _collect_usage(self, *, leaders: bool) -> tuple[int, list[ReplicaUsageReport]]:
-        """Asks all nodes for the namespace usage of their replicas, or with `leaders` only of the replicas that lead.
-
-        Returns the lowest epoch of the namespace list among the nodes that responded, and their reports.
-        """
+    async def _collect_usage(self, *, leaders: bool) -> list[ReplicaUsageReport]:
+        """Asks all nodes for the namespace usage of their replicas, or with `leaders` only of the replicas that lead."""
         nodes = self._node.require_engine().metadata.nodes
         responses = (await self._peers.call_all(nodes, NAMESPACE_USAGE, leaders)).values()
-        epoch = min([response.epoch for response in responses], default=0)
         reports: list[ReplicaUsageReport] = []
         for response in responses:
             reports += read_reports(response)
             # With thousands of shards, decoding all responses at once would stall the event loop.
             await asyncio.sleep(0)
-        return epoch, reports
+        return reports
 
     def _shards(self) -> set[ShardId]:
         """Returns the shards that own hash slots, and so hold keys of namespaces. A shard that a split has closed is
@@ -245,7 +250,7 @@ class NamespaceAdmin:
 
     def _shards_of(self, number: int) -> set[ShardId]:
         """Returns the shards that may hold keys of the namespace with this number."""
-        return {self._node.require_engine().owner(pinned_slot(number))} if is_pinned(number) else self._shards()
+        return self._node.require_engine().namespace_sync.shards_of(number)
 
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:
         """Sums the replicas' usage reports into one namespace's size, evictions and expirations, once per shard."""
@@ -258,7 +263,13 @@ class NamespaceAdmin:
             info.evictions += held.evictions
             info.expirations += held.expirations
             info.shares.append(ShareInfo(shard, held.used_bytes, held.keys, held.share.bytes_max, held.share.keys_max))
+        info.version = _version(namespace, sum([each.namespaces[namespace.number].changes for each in newest.values()]))
         return info
+
+
+def _version(namespace: Namespace, changes: int) -> str:
+    """Returns the `NamespaceInfo.version` of a namespace whose shards have counted this many changes of its keys."""
+    return f"{namespace.number}.{changes}"
 
 
 def _idle_policy_note(namespace: Namespace) -> str:

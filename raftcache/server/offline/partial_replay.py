@@ -26,7 +26,7 @@ from raftcache.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.collection_check import check_collections
 from raftcache.server.offline.salvage import SalvagedState, is_leased
-from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, time_of_day_of
+from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, namespaces_epoch_of, time_of_day_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import (
@@ -158,11 +158,12 @@ class _PartialReplay:
         self._exhausted = {number for number, stats in machine.namespaces.stats.items() if stats.exhausted}
         """The namespaces in which a leader has found nothing to evict, so that they may have refused writes."""
         self._term = machine.applied_term
-        self._proposed_ms, self._time_of_day = 0, (0, 0)
+        self._proposed_ms, self._time_of_day, self._namespaces_epoch = 0, (0, 0), 0
 
     def set_clock(self, data: bytes, term: Term) -> None:
         """Advances the state machine's term to `term`, and its clocks to the times in the log entry `data`."""
         self._term, self._proposed_ms, self._time_of_day = term, decode_batch(data)[0], time_of_day_of(data)
+        self._namespaces_epoch = namespaces_epoch_of(data)
         self._execute([])
 
     def apply(self, entry: LogEntry) -> None:
@@ -270,7 +271,12 @@ class _PartialReplay:
 
         A session that refuses one of them counts as lost from then on.
         """
-        data = encode_batch(commands, proposed_ms=self._proposed_ms, time_of_day=self._time_of_day)
+        data = encode_batch(
+            commands,
+            proposed_ms=self._proposed_ms,
+            time_of_day=self._time_of_day,
+            namespaces_epoch=self._namespaces_epoch,
+        )
         results = self._machine.apply(Index(self._machine.applied_index + 1), self._term, data)
         for command, result in zip(commands, results, strict=True):
             refused = isinstance(result, Failure) and result.reason in (SessionExpired.reason, SessionWindow.reason)

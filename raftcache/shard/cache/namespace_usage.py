@@ -25,6 +25,7 @@ class ReplicaNamespaceUsage:
     wanted_bytes: int = 0
     wanted_keys: int = 0
     exhausted: int = 0
+    changes: int = 0
 
 
 @dataclass(slots=True)
@@ -59,7 +60,7 @@ def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> N
             replicas.append(
                 EncodedReplicaUsage(replica.shard, machine.applied_index, namespaces.allocation.encode(), rows)
             )
-    return NodeNamespaceUsage(registry.metadata.namespaces.epoch, replicas)
+    return NodeNamespaceUsage(replicas)
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
@@ -68,7 +69,7 @@ def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]
     """
     used, of = namespaces.usage(number), namespaces.stats[number]
     wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
-    return [used.record_bytes, used.keys, of.evictions, of.expirations, *wanted, int(of.exhausted)]
+    return [used.record_bytes, used.keys, of.evictions, of.expirations, *wanted, int(of.exhausted), of.changes]
 
 
 def read_reports(usage: NodeNamespaceUsage) -> list[ReplicaUsageReport]:

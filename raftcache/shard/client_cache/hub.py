@@ -20,9 +20,7 @@ from raftcache.time_budget import WorkBudget
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
 NAMESPACE_SUSPENSION_NS: Final[int] = 15_000 * MS
-"""How long clients may cache no key of a namespace after `suspend_namespace` has told them to drop all. It outlasts the
-timeouts of a change of the cluster metadata.
-"""
+"""How long clients may cache no key of a namespace after `suspend_namespace` has told them to drop all."""
 FETCH_BYTES_PER_TURN: Final = 1 << 20
 """The work that a node may spend on caching clients in one event-loop iteration: 256 small keys, or a large value."""
 
@@ -168,20 +166,15 @@ class ClientCacheHub:
             return False
         return (self.leader_of(replica) or self._add_leader(replica, now_ns)).suspend(now_ns)
 
-    def suspend_namespace(self, namespace: int) -> list[ShardId]:
+    def suspend_namespace(self, namespace: int) -> None:
         """Asks all clients of this node to drop their cached keys of `namespace`, and lets them cache none for
-        `NAMESPACE_SUSPENSION_NS`. Returns the shards led here of which no client can have such keys any more.
+        `NAMESPACE_SUSPENSION_NS`.
         """
-        now_ns, cached = self._clock.monotonic_ns(), set()
+        now_ns = self._clock.monotonic_ns()
         self._suspended_until_ns[namespace] = now_ns + NAMESPACE_SUSPENSION_NS
-        for shard, leader in self.leaders.items():
-            affected = [each for each in leader.copies.delegations.values() if each.namespace == namespace]
-            for delegation in affected:
+        for leader in self.leaders.values():
+            for delegation in [each for each in leader.copies.delegations.values() if each.namespace == namespace]:
                 leader.copies.end(delegation, "written", now_ns)
-            if affected or leader.slots.inherited:
-                cached.add(shard)
-        replicas = self._context.registry.replicas.values()
-        return [replica.shard for replica in replicas if replica.is_clock_synced and replica.shard not in cached]
 
     def prepare_transfer(self, replica: Replica, start: Callable[[], None]) -> None:
         """Calls `start`, which should transfer the leadership of `replica`: at once if no client caches its keys, and

@@ -181,7 +181,9 @@ class CacheLeader:
             return "uncacheable"
         if now_ns < delegation.client.penalty_until_ns:
             return "slow"
-        if share is None or share.namespace.name != delegation.namespace_name or not self._machine.is_open:
+        if share is None or share.namespace.name != delegation.namespace_name:
+            return "unavailable"
+        if share.namespace.suspended_epoch or not self._machine.is_open:
             return "unavailable"
         if now_ns < self._suspended_until_ns or self.replica.raft.lead_transferee != NO_REPLICA or registry.restoring:
             return "unavailable"

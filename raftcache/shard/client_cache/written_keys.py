@@ -79,5 +79,6 @@ def written_by(operation: Operation) -> WrittenKeys | WrittenNamespaces | None:
     if isinstance(operation, Restore):
         return WrittenKeys(operation.namespace, [saved.key for saved in operation.keys])
     if isinstance(operation, SetNamespaces):
-        return WrittenNamespaces({of.namespace.number: of.namespace.name for of in operation.allocation.shares})
+        listed = [share.namespace for share in operation.allocation.shares]
+        return WrittenNamespaces({each.number: each.name for each in listed if not each.suspended_epoch})
     return None if type(operation) in _HARMLESS else WrittenNamespaces({})

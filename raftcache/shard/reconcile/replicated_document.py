@@ -8,7 +8,7 @@ Rules of this file:
   current document, so after a lost race or an unknown outcome it is simply applied again;
 - a change is stored (`document_store`) and sent as a patch. A patch applies only to the epoch before its own. A node
   that is further behind than the kept patches gets the whole document;
-- every two seconds each node pulls from a random node, in case it has missed a push;
+- every two seconds each node pulls from a random node, in case it has missed a push, and from another if that fails;
 - a cached copy may be old. To get the current document, call `update` with a function that changes nothing.
 
 The cluster metadata is such a document. Another one needs a `DocumentKind` and a `DocumentCache`.
@@ -39,6 +39,7 @@ UPDATE_ATTEMPTS_MAX = 10
 """The most compare-and-swap attempts of one update. Each lost race means that another change has succeeded."""
 PULL_EVERY_TICKS = 20
 """The ticks between two pulls, so a node that missed a push tries to catch up within 2 s."""
+PULL_RETRY_TICKS = 4
 RECENT_PATCHES_MAX = 64
 """The number of recent patches kept in memory for other nodes: those of a few busy seconds."""
 PATCH_BYTES_MAX = 1 << 20
@@ -133,6 +134,7 @@ class ReplicatedDocument(Generic[D]):
         self._submit_to = submit
         self._timers = env.timers
         self._pushed_epoch = 0
+        self._pull_failed = False
         self._store = DocumentStore(kind.key)
         self._has_base = False
         """Whether the catalog is known to store the document as a base version plus patches."""
@@ -333,7 +335,7 @@ class ReplicatedDocument(Generic[D]):
         if catalog is not None and catalog.is_leader:
             if self._pushed_epoch < self._cache.newest.epoch:
                 self._push()
-        elif self._timers.is_due(PULL_EVERY_TICKS):
+        elif self._timers.is_due(PULL_RETRY_TICKS if self._pull_failed else PULL_EVERY_TICKS):
             self._pull()
 
     def on_applied(self, catalog: Replica) -> None:
@@ -417,13 +419,17 @@ class ReplicatedDocument(Generic[D]):
         """
         others = [node for node in self._registry.nodes() if node != self._registry.node]
         if others:
-            node = self._env.random.choice(others)
-            self._env.rpc.call(node, self._kind.pull, self._cache.newest.epoch, self._on_pulled)
+            connected = [node for node in others if self._env.network.connected(node)]
+            self.pull_from(self._env.random.choice(connected or others))
+
+    def pull_from(self, node: NodeId) -> None:
+        """Asks `node` for the document's changes after the cached version."""
+        self._pull_failed = False
+        self._env.rpc.call(node, self._kind.pull, self._cache.newest.epoch, self._on_pulled)
 
     def _on_pulled(self, changes: DocumentChanges | RaftCacheError | None) -> None:
-        """Applies the changes that another node has sent on request to the cached copy of the document. It does nothing
-        if there are none or the request failed.
-        """
+        """Applies the changes that another node has sent on request to the cached copy of the document."""
+        self._pull_failed = isinstance(changes, RaftCacheError)
         if isinstance(changes, DocumentChanges):
             self.apply_changes(changes)
 

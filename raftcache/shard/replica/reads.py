@@ -262,7 +262,7 @@ class PendingReads:
         """
         operation = request.operation
         now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.expiring else 0
-        result = machine.read(operation, request.slot, now_ms)
+        result = machine.read(operation, request.slot, now_ms, request.namespaces_epoch)
         size = result_bytes(result)
         stale = request.consistency is Consistency.STALE
         age_ms = self._staleness.age_ms(now_ns) if stale else 0

@@ -42,6 +42,7 @@ from raftcache.statemachine.operations import (
     Result,
     SplitOperation,
 )
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
@@ -221,12 +222,17 @@ class PendingWrites:
         wait.
         """
         while self.can_propose():
-            batch, commands = self._next_batch(machine)
+            batch, commands, namespaces_epoch = self._next_batch(machine)
             if not batch:
                 return
             try:
                 time_of_day = self._shard_clock.time_of_day(now_ns)
-                data = encode_batch(commands, proposed_ms=self._shard_clock.now_ms(now_ns), time_of_day=time_of_day)
+                data = encode_batch(
+                    commands,
+                    proposed_ms=self._shard_clock.now_ms(now_ns),
+                    time_of_day=time_of_day,
+                    namespaces_epoch=namespaces_epoch,
+                )
                 term, index = self._raft.propose(data)
             except Overloaded as refusal:
                 self._refuse(batch, refusal)
@@ -246,9 +252,9 @@ class PendingWrites:
             if self._traces is not None:
                 self._traces.on_proposed(index, term, batch)
 
-    def _next_batch(self, machine: StateMachine) -> tuple[list[Request], list[Command | PutRun]]:
-        """Takes the writes for one log entry from the queue. Returns their requests and the commands to encode, in
-        which neighbouring plain puts are merged into one `PutMany`.
+    def _next_batch(self, machine: StateMachine) -> tuple[list[Request], list[Command | PutRun], int]:
+        """Takes the writes for one log entry from the queue. Returns their requests, the commands to encode, and the
+        `Request.namespaces_epoch` that they share. Neighbouring plain puts are merged into one `PutMany`.
         """
         settings, key_gate = self._settings, self._key_gate
         batch: list[Request] = []
@@ -256,10 +262,14 @@ class PendingWrites:
         lone: Put | None = None
         puts: PutMany | None = None
         size = returned = opened = 0
+        epoch = ANY_EPOCH
         while self._has_next() and size < settings.entry_bytes_max and len(batch) < settings.entry_commands_max:
             if returned >= REPLY_BYTES_PER_ENTRY:
                 break
             request = self._queue.popleft()
+            if request.namespaces_epoch != epoch and max(request.namespaces_epoch, epoch) != ANY_EPOCH:
+                self._queue.appendleft(request)
+                break
             if request.replied or (key_gate is not None and key_gate.sets_aside(request)):
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
@@ -289,11 +299,12 @@ class PendingWrites:
                 lone, puts = operation, None
                 commands.append(Command(operation, request.slot))
             batch.append(request)
+            epoch = min(epoch, request.namespaces_epoch)
             size += request.cost_bytes
             returned += request.reply_cost_bytes
         if batch:
             _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
-        return batch, commands
+        return batch, commands, epoch
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
         """Refuses the requests of `batch` whose commands cannot be encoded, and requeues the others in order.

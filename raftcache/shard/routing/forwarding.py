@@ -31,7 +31,7 @@ WRITE_REPLY_BYTES_MAX = 64 << 20
 most half of it, but cannot know the size of the result that a session has kept for a repeated write.
 """
 _HEADER = struct.Struct("<BII")  # format, shard, count
-_REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
+_REQUEST = struct.Struct("<BiIQI")  # flags, slot, milliseconds left, epoch of the namespaces, operation bytes
 _STAMP = struct.Struct("<QQQI")
 _TRACEPARENT = struct.Struct("55s")
 _REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
@@ -62,7 +62,7 @@ def encode_requests(
         if traceparent:
             flags |= _TRACED
         left_ms = min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF)
-        parts.append(_REQUEST.pack(flags, request.slot, left_ms, len(body)))
+        parts.append(_REQUEST.pack(flags, request.slot, left_ms, request.namespaces_epoch, len(body)))
         parts.append(body)
         if request.stamp is not None:
             stamp = request.stamp
@@ -90,7 +90,7 @@ def decode_requests(
     requests = []
     try:
         for position in range(count):
-            flags, slot, left_ms, size = _REQUEST.unpack_from(payload, at)
+            flags, slot, left_ms, namespaces_epoch, size = _REQUEST.unpack_from(payload, at)
             at += _REQUEST.size
             if at + size > len(payload):
                 raise ValueError("a forwarded operation is cut short")
@@ -118,6 +118,7 @@ def decode_requests(
                     local_only=True,
                     ordered=bool(flags & _ORDERED),
                     response_budget=budget,
+                    namespaces_epoch=namespaces_epoch,
                     traceparent=traceparent,
                 )
             )

@@ -67,6 +67,7 @@ from raftcache.statemachine.operations import (
     SplitOperation,
     Transaction,
 )
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import shard_of_session
 
 FORWARD_OPERATIONS_MAX = 1000
@@ -145,7 +146,7 @@ class Router:
         requests_max, bytes_max = settings.in_flight_requests_max, settings.in_flight_bytes_max
         feature_level = self._registry.metadata.feature_level
         behind = feature_level < NEWEST  # Else nothing that this release knows is too new.
-        restoring = self._registry.restoring
+        restoring, namespaces_epoch = self._registry.restoring, self._registry.metadata.namespaces.epoch
         now_ns = self._clock.monotonic_ns()
         give_up_ns = now_ns + settings.leader_timeout_ns
         taken = []
@@ -158,6 +159,8 @@ class Router:
                     operation.reply_bytes_max(value_bytes_max), TRANSACTION_REPLY_BYTES_CEILING
                 )
             request.retry_until_ns = give_up_ns
+            if request.namespaces_epoch == ANY_EPOCH:
+                request.namespaces_epoch = namespaces_epoch
             pending.add(request, sink)
             is_over_limit = len(pending) > requests_max or pending.bytes > bytes_max
             # The requests in flight may be waiting for a split, which has only a few commands in flight itself.

@@ -184,11 +184,20 @@ class EncodedReplicaUsage(Struct, array_like=True):
 class NodeNamespaceUsage(Struct):
     """How much of each namespace the replicas on one node hold."""
 
-    epoch: int
-    """The epoch of the node's list of namespaces."""
     replicas: list[EncodedReplicaUsage]
 
 
+class AdoptionRequest(Struct):
+    """Asks which shards have adopted the list of namespaces of `epoch`, and how often `namespace` was changed there."""
+
+    epoch: int
+    namespace: int
+
+
+ADOPT_NAMESPACES: Final = Rpc(110, AdoptionRequest, dict[ShardId, int] | None, timeout_ms=1000)
+"""Makes the receiver fetch the list from the sender, and propose it to the shards that it leads. Returns
+`NamespaceStats.changes` for each of its replicas that has applied the list, or None if the node itself still lacks it.
+"""
 NAMESPACE_USAGE: Final = Rpc(14, bool, NodeNamespaceUsage, timeout_ms=1500)
 """Returns the namespace usage of the receiver's replicas. If the request is True, only leaders are included."""
 NAMESPACE_LOOKUPS: Final = Rpc(121, None, dict[int, tuple[int, int]], timeout_ms=1500)
@@ -438,8 +447,3 @@ class ShardClosedNotice(Struct):
 
 SHARD_CLOSED: Final = Rpc(100, ShardClosedNotice, None, timeout_ms=1000)
 """Tells a node to route the slots of a closed shard to its children, before the catalog has recorded the split."""
-
-# --- The client cache -------------------------------------------------------------------------------------------------
-
-SUSPEND_CACHING: Final = Rpc(110, int, list[ShardId], timeout_ms=1000)
-"""Makes a node's clients drop their cached keys of a namespace, and returns the shards led there that have none left."""

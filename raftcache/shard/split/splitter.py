@@ -160,6 +160,9 @@ class Splitter:
         """Starts or continues the copy of an open shard, or proposes to abort the split if it is cancelled or failed."""
         shard, metadata = replica.shard, self._registry.metadata
         if (copy := self.copies.get(shard)) is None:
+            if machine.namespaces.allocation.next_number < metadata.namespaces.next_number:
+                # After a flush that came before the split, one child must not serve the old number, and one the new.
+                return
             copy = self.copies[shard] = ShardCopy(self._context, replica, machine, split)
         if split.cancelled:
             by_operator = metadata.jobs[split.id].state is JobState.CANCELLING

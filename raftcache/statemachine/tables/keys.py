@@ -702,6 +702,8 @@ class KeyTable:
                 policy.on_write(key)
         if self.is_filling:
             return
+        if namespace and kind is not ChangeKind.EXPIRED and (stats := self.namespaces.stats.get(namespace)) is not None:
+            stats.changes += 1
         if len(key) > PLAIN_KEY_BYTES_MAX:
             key = long_key_of(old or new or b"")  # Leases and subscribers get the whole key.
         if old_lease != new_lease:

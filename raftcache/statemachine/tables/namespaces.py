@@ -6,6 +6,8 @@ its log (`SetNamespaces`), so all replicas refuse the same writes.
 Rules of this file:
 - A namespace number is never reused. An unlisted one whose `serial_of` is below `QuotaAllocation.next_number` was
   dropped, and any other has not arrived yet.
+- A request names its namespace by number, and states the epoch of the list in which its node has looked that up. It is
+  refused if the namespace was renamed since, so no node needs to have heard of a rename.
 - Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
   refused only if the whole namespace could not hold it, and the leader evicts the excess. If the leader finds nothing
   to evict, the first rule applies.
@@ -18,7 +20,7 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final
 
-from raftcache.errors import NamespaceNotFound, QuotaExceeded, Unavailable
+from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import (
     DEFAULT_NAMESPACE,
@@ -35,6 +37,8 @@ from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, Nam
 DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
+ANY_EPOCH: Final = UNLIMITED
+"""The epoch of the list of namespaces for a request that does not depend on their names."""
 CREATIONS_TAG_BYTES: Final = 8
 """The number of leading bytes of a key set tag (`NamespaceTable.key_set_tag_of`) that change only when a key is
 created, and not when one is removed.
@@ -42,8 +46,14 @@ created, and not when one is removed.
 
 _KEY_SET_TAG = Struct(">QQ")
 _ALLOCATION = Struct(">QQQIH")
-_SHARE = Struct(">IQQBQQQB")
-_COUNTERS = Struct(">IQQ?Q")
+_SHARE = Struct(">IQQBQQQQQB")
+_COUNTERS = Struct(">IQQ?QQ")
+
+_OUTDATED: Final = Failure(
+    NamespaceChanged.reason, "the namespace was flushed, dropped or renamed; nothing was changed"
+)
+_NOT_ARRIVED: Final = Failure(Unavailable.reason, "the namespace is new, and has not reached this shard yet")
+_SUSPENDED: Final = Failure(Unavailable.reason, "the namespace is being dropped or renamed; nothing was changed")
 
 
 class Eviction(IntEnum):
@@ -73,6 +83,14 @@ class Namespace:
     eviction: Eviction = Eviction.NONE
     default_ttl_ms: int = 0
     """The TTL of a key whose write names none, or 0 if such keys never expire."""
+    renamed_epoch: int = 0
+    """The epoch of the list of namespaces at which it was last renamed, or 0 if it never was."""
+    suspended_epoch: int = 0
+    """The epoch since which it serves no request, because it is about to lose its name, or 0 if it serves."""
+
+    def limits(self) -> tuple[int, int]:
+        """Returns its quotas of bytes and of keys."""
+        return self.bytes_max, self.keys_max
 
     def is_limited(self) -> bool:
         """Returns whether the namespace has a quota on its bytes or on its number of keys."""
@@ -93,14 +111,11 @@ class QuotaShare:
 
 @dataclass(slots=True, frozen=True)
 class QuotaAllocation:
-    """The list of all namespaces with one shard's share of each quota.
-
-    The controller sends it through the shard's log.
-    """
+    """The list of all namespaces with one shard's share of each quota."""
 
     stamp: tuple[int, int]
-    """The term of the catalog leader that made this allocation, and its sequence number among the shard's
-    allocations.
+    """The term of the catalog leader that last divided the quotas, and this allocation's sequence number among the
+    shard's allocations.
     """
     epoch: int
     """The epoch of the cluster's namespace list that this allocation was made from."""
@@ -120,7 +135,8 @@ class QuotaAllocation:
         for share in self.shares:
             of, name = share.namespace, share.namespace.name.encode("ascii")
             settings = (of.number, of.bytes_max, of.keys_max, of.eviction, of.default_ttl_ms)
-            parts += (_SHARE.pack(*settings, share.bytes_max, share.keys_max, len(name)), name)
+            epochs = (of.renamed_epoch, of.suspended_epoch)
+            parts += (_SHARE.pack(*settings, *epochs, share.bytes_max, share.keys_max, len(name)), name)
         return b"".join(parts)
 
 
@@ -137,12 +153,16 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
     at += _ALLOCATION.size
     shares: list[QuotaShare] = []
     for _ in range(listed):
-        number, bytes_max, keys_max, eviction, ttl_ms, own_bytes, own_keys, length = _SHARE.unpack_from(data, at)
+        number, bytes_max, keys_max, eviction, ttl_ms, renamed, suspended, own_bytes, own_keys, length = (
+            _SHARE.unpack_from(data, at)
+        )
         at += _SHARE.size + length
         name = data[at - length : at]
         if eviction > Eviction.TTL or not name.isascii():
             raise MalformedBytes(f"namespace before {at}: the name {name!r} or the eviction {eviction} cannot be")
-        namespace = Namespace(number, name.decode(), bytes_max, keys_max, Eviction(eviction), ttl_ms)
+        namespace = Namespace(
+            number, name.decode(), bytes_max, keys_max, Eviction(eviction), ttl_ms, renamed, suspended
+        )
         shares.append(QuotaShare(namespace, own_bytes, own_keys))
     return QuotaAllocation((term, count), epoch, next_number, tuple(shares)), at
 
@@ -151,8 +171,8 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 class NamespaceStats:
     """The counters of one namespace in one shard: evictions, expirations, and unmet demand for quota.
 
-    `evictions`, `expirations`, `exhausted` and `creations` are replicated. The other fields are local, and start at 0
-    when the state is loaded.
+    `evictions`, `expirations`, `exhausted`, `creations` and `changes` are replicated. The other fields are local, and
+    start at 0 when the state is loaded.
     """
 
     evictions: int = 0
@@ -162,6 +182,8 @@ class NamespaceStats:
     """Whether the leader found nothing to evict although the namespace exceeded its share."""
     creations: int = 0
     """The total number of keys that were created. Only a pinned namespace counts them."""
+    changes: int = 0
+    """How often a key has changed, other than by expiring. The default namespace does not count them."""
     wanted_bytes: int = 0
     wanted_keys: int = 0
     wanted_ms: int = 0
@@ -280,15 +302,18 @@ class NamespaceTable:
 
     # --- Quota checks -------------------------------------------------------------------------------------------------
 
-    def failure_if_missing(self, number: int) -> Failure | None:
-        """Returns a `Failure` if the namespace was dropped or has not reached this shard yet, and None if it can be
-        used.
+    def refusal(self, number: int, epoch: int = ANY_EPOCH) -> Failure | None:
+        """Returns why a request cannot use the namespace `number`, or None if it can. `epoch` is that of the list in
+        which the number was looked up.
         """
-        if number < FIRST_NAMED_NAMESPACE or number in self.shares:
+        if number < FIRST_NAMED_NAMESPACE:
             return None
-        if self.is_dropped(number):
-            return Failure(NamespaceNotFound.reason, "the namespace was dropped; nothing was changed")
-        return Failure(Unavailable.reason, "the namespace is new, and has not reached this shard yet")
+        share = self.shares.get(number)
+        if share is None:
+            return _OUTDATED if self.is_dropped(number) else _NOT_ARRIVED
+        if epoch < share.namespace.renamed_epoch:
+            return _OUTDATED
+        return _SUSPENDED if share.namespace.suspended_epoch else None
 
     def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
         """Returns whether a write may add this many bytes and keys to an existing namespace.
@@ -354,11 +379,11 @@ class NamespaceTable:
         counted = [
             (number, of)
             for number, of in self.stats.items()
-            if of.evictions or of.expirations or of.exhausted or of.creations
+            if of.evictions or of.expirations or of.exhausted or of.creations or of.changes
         ]
         if counted or self.allocation != FIRST_ALLOCATION:
             rows = [
-                _COUNTERS.pack(number, of.evictions, of.expirations, of.exhausted, of.creations)
+                _COUNTERS.pack(number, of.evictions, of.expirations, of.exhausted, of.creations, of.changes)
                 for number, of in counted
             ]
             body = b"".join([bytes([META_VERSION]), self.allocation.encode(), *rows])
@@ -372,7 +397,8 @@ class NamespaceTable:
         try:
             allocation, at = read_allocation(body, 1)
             self.stats = {
-                row[0]: NamespaceStats(row[1], row[2], row[3], row[4]) for row in _COUNTERS.iter_unpack(body[at:])
+                row[0]: NamespaceStats(row[1], row[2], row[3], row[4], row[5])
+                for row in _COUNTERS.iter_unpack(body[at:])
             }
         except (struct_error, MalformedBytes) as error:
             raise damaged_record_error(NAMESPACES_KEY, body, f"has no namespaces: {error}") from error

@@ -189,6 +189,9 @@ class MemoryNode:
     def namespace(self, name: str) -> int:
         return self.namespaces.named(name or "default").number
 
+    def namespaces_epoch(self) -> int:
+        return self.namespaces.epoch
+
     def namespace_name(self, number: int) -> str:
         return next((name for name, each in self.namespaces.by_name.items() if each.number == number), "")
 

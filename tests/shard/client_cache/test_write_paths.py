@@ -53,12 +53,14 @@ def test_a_waiting_redis_write_holds_up_neither_the_puts_beside_it_nor_its_sessi
     assert [b"OK"] == waiting.replies(1)
 
 
-def test_a_namespace_gets_no_new_copies_while_its_flush_waits() -> None:
+def test_a_namespace_gets_no_new_copies_while_its_flush_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the flush could wait for one client after another."""
     servers = RedisServers(kind="sharded")
     nodes, wire = servers.nodes, servers.connect()
     leader = nodes.lead()
     stopped, late = SteppedCachingClient(leader, "redis-0").hold(b"k"), SteppedCachingClient(leader, "redis-0")
+    # The shard gets the flush from the quota allocator, while its node still maps the name to the old number.
+    monkeypatch.setattr(leader.engine.metadata_cache, "adopt", lambda document: None)
     wire.send("FLUSHDB")
     servers.until(lambda: bool(stopped.unread))
     late.ask(b"k")

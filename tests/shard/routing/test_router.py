@@ -255,11 +255,11 @@ def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.Monk
         nodes.put(leader, b"a")
         read, damaged = StateMachine.read, [True]
 
-        def maybe_damaged(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+        def maybe_damaged(self: StateMachine, operation: Get | Scan, slot: Slot, *rest: int) -> object:
             if damaged and isinstance(operation, Get) and operation.key == b"b":
                 damaged.clear()
                 raise Corruption("a record is damaged")
-            return read(self, operation, slot, now_ms)
+            return read(self, operation, slot, *rest)
 
         monkeypatch.setattr(StateMachine, "read", maybe_damaged)
         asked = [nodes.get(leader, key, run=False) for key in (b"a", b"b", b"c", b"d")]
@@ -277,11 +277,11 @@ def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: 
         machine = follower.replica().machine
         read, touched = StateMachine.read, []
 
-        def damaged(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+        def damaged(self: StateMachine, operation: Get | Scan, slot: Slot, *rest: int) -> object:
             if self is machine:
                 touched.append(operation)
                 raise Corruption("a record is damaged")
-            return read(self, operation, slot, now_ms)
+            return read(self, operation, slot, *rest)
 
         monkeypatch.setattr(StateMachine, "read", damaged)
         sink = _Many()
@@ -847,9 +847,9 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
     """A bug in a delayed read stops only its replica, and all other reads get their replies."""
     read = StateMachine.read
 
-    def with_a_bug(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+    def with_a_bug(self: StateMachine, operation: Get | Scan, slot: Slot, *rest: int) -> object:
         assert operation != Get(b"bad"), "a bug"
-        return read(self, operation, slot, now_ms)
+        return read(self, operation, slot, *rest)
 
     monkeypatch.setattr(StateMachine, "read", with_a_bug)
     nodes = InProcessCluster(1)
@@ -872,7 +872,7 @@ def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.Mon
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     node = others(nodes, leader)[0]
-    monkeypatch.setattr(StateMachine, "read", lambda self, operation, slot: 1 // 0)
+    monkeypatch.setattr(StateMachine, "read", lambda self, *_: 1 // 0)
     deadline_ns = node.clock.monotonic_ns() + 5_000 * MS
     sink = _Many()
     node.engine.submit([Request(0, Get(b"k"), slot_of(b"k"), deadline_ns, consistency=Consistency.STALE)], sink)
@@ -887,9 +887,9 @@ def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPa
     """A write that triggers a bug is not retried on the next leader, but writes that were only queued are."""
     encode = writes.encode_batch
 
-    def with_a_bug(commands: list[Command], *, proposed_ms: int, time_of_day: tuple[int, int]) -> bytes:
+    def with_a_bug(commands: list[Command], **header: object) -> bytes:
         assert all(command.operation != Delete(b"bad") for command in commands), "a bug"
-        return encode(commands, proposed_ms=proposed_ms, time_of_day=time_of_day)
+        return encode(commands, **header)
 
     monkeypatch.setattr(writes, "encode_batch", with_a_bug)
     nodes = InProcessCluster(3, entry_commands_max=1)
@@ -911,9 +911,9 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
     """Large values that would not fit into a forwarded response are not read until they are requested again."""
     read, done = StateMachine.read, [0]
 
-    def counted(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+    def counted(self: StateMachine, operation: Get | Scan, slot: Slot, *rest: int) -> object:
         done[0] += 1
-        return read(self, operation, slot, now_ms)
+        return read(self, operation, slot, *rest)
 
     monkeypatch.setattr(StateMachine, "read", counted)
     nodes = InProcessCluster(3)

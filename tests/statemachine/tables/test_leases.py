@@ -328,7 +328,7 @@ def test_dropping_a_namespace_ends_its_locks_and_fences() -> None:
     shard.ask(Delete(b"t", guard(b"t", b"t", 2**62), namespace=16))
     shard.allot(QuotaShare(Namespace(17, "app")))
     assert "LEASE_EXPIRED" == reason_of(shard.ask(KeepAlive(claim)))
-    assert "NAMESPACE_NOT_FOUND" == reason_of(shard.ask(Lock(b"t", 10, namespace=16)))
+    assert "NAMESPACE_CHANGED" == reason_of(shard.ask(Lock(b"t", 10, namespace=16)))
     assert 0 == shard.ask(Lock(b"t", 10, namespace=17)).waiting
     assert "" == reason_of(shard.ask(Delete(b"t", guard(b"t", b"t", 1), namespace=17)))
     shard.pass_time(10)

@@ -173,7 +173,7 @@ def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:
         shard.machine.read(Get(b"k", OURS), slot_of(b"k")),
         shard.machine.read(Scan(b"", None, namespace=OURS), SHARD_WIDE),
     ]
-    assert {"NAMESPACE_NOT_FOUND"} == {refusal.reason for refusal in refusals}
+    assert {"NAMESPACE_CHANGED"} == {refusal.reason for refusal in refusals}
     assert 1 == shard.machine.record_count
     shard.one(Purge(TERM, [b"k", b"k", b"absent"], OURS))
     assert 0 == shard.machine.record_count

@@ -75,8 +75,12 @@ class NamespaceService:
         """Gives the name and the settings of a namespace (a separate key space) to another one. The first keeps its
         keys under a new name.
         """
+        versions = {request.name: request.if_version, request.replacement: request.if_replacement_version}
         description = await self._admin.namespaces.replace(
-            request.name, replacement=request.replacement, old_name=request.old_name
+            request.name,
+            replacement=request.replacement,
+            old_name=request.old_name,
+            if_versions={name: version for name, version in versions.items() if version},
         )
         return admin_pb2.ReplaceNamespaceResponse(description=description)
 
@@ -145,6 +149,7 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
         evictions=info.evictions,
         expirations=info.expirations,
         silent_shards=info.silent_shards,
+        version=info.version,
     )
     for share in info.shares:
         message.shares.add(

@@ -129,6 +129,7 @@ class PutBatch:
         self._traceparent = gateway.traceparent(call.peer)
         self._user = gateway.authorizer.permissions(call.peer.login, PUT.method).user_id
         self._namespace = namespace
+        self._namespaces_epoch = gateway.routes.namespaces_epoch()
         self._gateway = gateway
         self._puts = puts
         self._by_shard = by_shard
@@ -171,6 +172,7 @@ class PutBatch:
             shard=shard,
             stamp=stamp,
             local_only=stamp is not None,
+            namespaces_epoch=self._namespaces_epoch,
             traceparent=self._traceparent,
         )
 
@@ -253,6 +255,7 @@ class PutBatch:
             slot_in(self._namespace, key),
             self._deadline_ns,
             stamp=puts.stamp(position, self._user),
+            namespaces_epoch=self._namespaces_epoch,
             traceparent=self._traceparent,
         )
 

@@ -146,6 +146,7 @@ class FanoutCall:
         self._method = method
         self._rounds = method(gateway, call)
         self._deadline_ns = deadline_ns
+        self._namespaces_epoch = gateway.routes.namespaces_epoch()
         self._respond = respond
         self._request_count = 0
         self._replies: dict[ShardId, Reply] = {}
@@ -201,7 +202,15 @@ class FanoutCall:
         self._request_count, self._replies = len(operations), {}
         traceparent = self._gateway.traceparent(self._call.peer)
         requests = [
-            Request(shard, each, SHARD_WIDE, self._deadline_ns, shard, traceparent=traceparent)
+            Request(
+                shard,
+                each,
+                SHARD_WIDE,
+                self._deadline_ns,
+                shard,
+                namespaces_epoch=self._namespaces_epoch,
+                traceparent=traceparent,
+            )
             for shard, each in operations.items()
         ]
         self._gateway.node.submit(requests, self)

@@ -185,4 +185,11 @@ def _new_attempt(refused: Request) -> Request:
     """Returns a copy of a write that a closed shard has refused, addressed to the shard that now owns its slot. The
     `refused` write must not belong to a session.
     """
-    return Request(refused.token, refused.operation, refused.slot, refused.deadline_ns, traceparent=refused.traceparent)
+    return Request(
+        refused.token,
+        refused.operation,
+        refused.slot,
+        refused.deadline_ns,
+        namespaces_epoch=refused.namespaces_epoch,
+        traceparent=refused.traceparent,
+    )

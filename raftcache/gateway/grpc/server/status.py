@@ -26,6 +26,7 @@ from raftcache.errors import (
     IdentityMismatch,
     InvalidRequest,
     LeaseExpired,
+    NamespaceChanged,
     NamespaceNotFound,
     NotLeader,
     OutcomeUnknown,
@@ -70,6 +71,7 @@ CODES: dict[type[RaftCacheError], StatusCode] = {
     Fenced: StatusCode.FAILED_PRECONDITION,
     PreconditionFailed: StatusCode.FAILED_PRECONDITION,
     NamespaceNotFound: StatusCode.NOT_FOUND,
+    NamespaceChanged: StatusCode.ABORTED,
     QuotaExceeded: StatusCode.RESOURCE_EXHAUSTED,
     Unauthenticated: StatusCode.UNAUTHENTICATED,
     PermissionDenied: StatusCode.PERMISSION_DENIED,
@@ -85,6 +87,7 @@ RETRY_DELAY_MS: dict[type[RaftCacheError], int] = {
     # A leader hint or a newer shard map exists already, and takes one round trip to fetch.
     NotLeader: 20,
     WrongShard: 20,
+    NamespaceChanged: 20,
     # An election takes one to two seconds. Several retries in that time notice its end soon.
     Unavailable: 200,
     # A full queue of this node drains in some tens of milliseconds.

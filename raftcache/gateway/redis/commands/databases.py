@@ -12,12 +12,10 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.gateway.fanout import shards_of_namespace
-from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
-from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.dispatch.multi_shard import (
@@ -31,16 +29,14 @@ from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
 from raftcache.gateway.redis.state.services import RedisServices
-from raftcache.ids import ShardId
-from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import CountKeys, IncrementResult, TransactionResult
+from raftcache.statemachine.tables.namespaces import Namespace
 
 
 class DatabaseChange:
     """One change of Redis databases in progress, such as a flush or a new quota. It changes their namespaces in the
-    cluster metadata, and then polls their shards until all have adopted the new list of namespaces.
+    cluster metadata, and then waits until their shards have adopted the new list of namespaces.
     """
 
     def __init__(
@@ -64,14 +60,10 @@ class DatabaseChange:
         self._epoch = 0
         """The epoch of the list of namespaces that the shards must reach."""
         self._numbers: set[int] = set()
-        """The numbers that the databases had before the change, and have after it. A split may put the old and the new
-        number of a pinned database on different shards.
-        """
-        self._unconfirmed: set[ShardId] = set()
+        """The numbers that the databases had before the change, and have after it."""
         self._obstacle = ""
         """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
-        self._awaited = 0
-        self._pause_seconds = 0.001
+        self._deadline_ns = self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
@@ -91,62 +83,29 @@ class DatabaseChange:
         self._begun, self._epoch = self._begun or changed is not listed, changed.epoch
         for each in (listed, changed):
             self._numbers.update([each.by_name[name].number for name in self._names if name in each.by_name])
-        self._find_shards()
         return changed
 
-    def _find_shards(self) -> None:
-        """Stores the set of shards that must confirm the change of the Redis databases before the client gets `OK`.
-        These are all shards that may hold keys of the changed databases.
-
-        Raises: `Unavailable` if this node knows no shards.
-        """
-        gateway = self._env.gateway
-        self._unconfirmed = {shard for number in self._numbers for shard in shards_of_namespace(gateway, number)}
-
     def _on_updated(self, error: RaftCacheError | None) -> None:
-        """Handles the result of an attempt to change the list of namespaces in the catalog. After a success, it starts
-        polling the shards until they have the new list. It retries after a transient `error`, and replies with any
-        other.
+        """Waits for the shards if the catalog has the change. It retries after a transient `error`, and replies with
+        any other.
         """
         self._obstacle = "" if error is None else error.message
         if error is None:
-            self._poll_shards()
+            try:
+                self._catalog.await_adoption(self._epoch, sorted(self._numbers), self._deadline_ns, self._on_adopted)
+            except Unavailable as removed:
+                self._fail(removed)
         elif not is_transient(error):
             self._fail(error)
         elif not self._replied:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
-    def _poll_shards(self) -> None:
-        """Sends a read to each shard that may not have the changed list of namespaces yet, to learn whether it has. It
-        replies OK to the client if no such shard is left.
-        """
-        if not all(self._env.gateway.routes.owns_slots(shard) for shard in self._unconfirmed):
-            # A split has closed one, perhaps before it had the list. Its children must have it instead.
-            with suppress(Unavailable):
-                self._find_shards()
-        if not self._unconfirmed:
+    def _on_adopted(self, outcome: int | RaftCacheError) -> None:
+        """Replies to the client when the wait for the shards has ended."""
+        if isinstance(outcome, RaftCacheError):
+            self._fail(outcome)
+        else:
             self._reply("OK")
-        elif not self._replied:
-            gateway = self._env.gateway
-            deadline_ns = gateway.clock.monotonic_ns() + SILENCE_TIMEOUT_NS
-            self._awaited = len(self._unconfirmed)
-            count = CountKeys(DEFAULT_NAMESPACE)
-            requests = [Request(shard, count, SHARD_WIDE, deadline_ns, shard) for shard in sorted(self._unconfirmed)]
-            gateway.node.submit(requests, self)
-
-    def deliver(self, replies: list[Reply]) -> None:
-        """Notes from the shards' replies which of them have the changed list of namespaces. It replies OK to the client
-        when all do, and otherwise polls again after a backoff.
-        """
-        for reply in replies:
-            if failure_of(reply) is None and _counted(reply)[-1] >= self._epoch:
-                self._unconfirmed.discard(reply.token)
-        self._awaited -= len(replies)
-        if not self._unconfirmed:
-            self._reply("OK")
-        elif not self._awaited:
-            self._pause_seconds = min(2 * self._pause_seconds, RETRY_DELAY_SECONDS)
-            self._env.loop.call_later(self._pause_seconds, self._poll_shards)
 
     def _on_timeout(self) -> None:
         """Fails the change at its deadline, unless the client already has its reply."""
@@ -203,13 +162,15 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     names = [client.namespace] if command.name == "flushdb" else DATABASE_NAMESPACES
     detail = f"namespace {client.namespace}" if command.name == "flushdb" else "all Redis databases"
 
-    old_numbers: list[int] = []
+    flushed: list[Namespace] = []
 
     def renumber(listed: NamespaceList) -> NamespaceList:
         # Every attempt replaces only the numbers that the first has found, so a retry does not flush twice.
-        if not old_numbers:
-            old_numbers.extend([listed.by_name[name].number for name in names if name in listed.by_name])
-        return listed.with_flushed(old_numbers, client.services.databases.catalog.shard_slots())
+        if not flushed:
+            flushed.extend([listed.by_name[name] for name in names if name in listed.by_name])
+        for each in flushed:
+            listed.check_not_renamed(each)
+        return listed.with_flushed([each.number for each in flushed], client.services.databases.catalog.shard_slots())
 
     def on_flushed(done: Callable[[object], None], reply: object) -> None:
         client.access.record_change(command.method, detail, reply)
@@ -260,7 +221,7 @@ class KeyCounts:
     def add(self, replies: list[Reply]) -> None:
         """Adds the shards' replies to `CountKeys` to these totals."""
         for reply in replies:
-            keys, expiring, used_bytes, expired, evicted, _ = _counted(reply)
+            keys, expiring, used_bytes, expired, evicted = _counted(reply)
             self.keys += keys
             self.expiring += expiring
             self.used_bytes += used_bytes

@@ -43,7 +43,7 @@ from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
-from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
+from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
     TOPIC,
@@ -61,7 +61,7 @@ from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slots_in
 from raftcache.statemachine.operations import (
     DeleteKeys,
     Failure,
@@ -77,6 +77,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
     result_bytes,
 )
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.time_budget import TimeBudget
 
 RETRY_DELAY_SECONDS: Final = 0.02
@@ -120,13 +121,14 @@ class Dispatcher:
     their deadline. Each write gets a sequence number in a session with its shard, so that it applies at most once.
     """
 
-    def __init__(self, services: RedisServices, tracker: Tracker) -> None:
+    def __init__(self, services: RedisServices, table: CommandTable, tracker: Tracker) -> None:
         env = services.env
         self.tracker: Tracker = tracker
         self._tracking: dict[ClientState, TrackingClient] = tracker.clients
         """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
         self._env = env
         self._services = services
+        self._table = table
         self._gateway = env.gateway
         self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
@@ -177,7 +179,7 @@ class Dispatcher:
                 queue.opening = True
                 deadline_ns = queue.waiting[0].begun_ns + self._timeout_ns
                 opening = OpenSession(Requester(REDIS_SERVER))
-                self._submit(Request(queue, opening, SHARD_WIDE, deadline_ns, queue.shard), queue.shard)
+                self._submit(Request(queue, opening, SHARD_WIDE, deadline_ns, queue.shard), queue.shard, ANY_EPOCH)
             del self._nonempty_queues[queue]
             if queue.waiting:
                 self._nonempty_queues[queue] = None
@@ -205,6 +207,7 @@ class Dispatcher:
         deduplication yet is queued to get one instead.
         """
         name, namespace, admitted_long_ago_ns = "", 0, self._now_ns - RIGHTS_VALID_NS
+        namespaces_epoch = self._gateway.routes.namespaces_epoch()
         for place, slot_request in enumerate(slot_requests):
             if place and slot_request.native_op is None and self._budget.spent():
                 # Only leader calls take long here, because they are encoded.
@@ -226,7 +229,8 @@ class Dispatcher:
                     self._env.relay.require_cluster()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
-                _set_namespace(slot_request, namespace)
+                _set_namespace(slot_request, namespace, self._table)
+                slot_request.namespaces_epoch = namespaces_epoch
                 shard = slot_request.shard = self._owners[slot_request.routed_slot]
                 if shard < 0:
                     raise Unavailable(f"this node knows no shard that owns slot {slot_request.routed_slot}")
@@ -288,7 +292,7 @@ class Dispatcher:
         for place, each in enumerate(operations):
             parts[place].operation = each
             request = Request(group, each, merged.routed_slot, deadline_ns, shard, ordered=True)
-            group.attempts.append(self._submit(request, shard))
+            group.attempts.append(self._submit(request, shard, merged.namespaces_epoch))
         return True
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
@@ -336,6 +340,7 @@ class Dispatcher:
                 puts is None
                 or put.ttl_ms != puts.operation.ttl_ms
                 or put.namespace != puts.operation.namespace
+                or slot_request.namespaces_epoch != puts.slot_requests[0].namespaces_epoch
                 or puts.size + slot_request.size > limits.value_bytes_max
             ):
                 self._send_puts(puts, session.shard)
@@ -359,10 +364,12 @@ class Dispatcher:
         # `ordered` keeps the node from retrying: it would take `RETRY_PUTS_SINGLY` for a refusal without effect.
         deadline_ns = first.begun_ns + self._timeout_ns
         self._submit(
-            Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _session_stamp(first), ordered=True), shard
+            Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _session_stamp(first), ordered=True),
+            shard,
+            first.namespaces_epoch,
         )
 
-    def _submit(self, request: Request, shard: ShardId) -> Attempt:
+    def _submit(self, request: Request, shard: ShardId, namespaces_epoch: int) -> Attempt:
         """Queues a request for `shard`, and starts tracking it as an `Attempt`, so that it is abandoned if the leader
         changes or is silent. Returns the attempt.
 
@@ -371,6 +378,7 @@ class Dispatcher:
         """
         attempt = self._attempts.begin(request.token, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
+        request.namespaces_epoch = namespaces_epoch
         self._requests.append(request)
         return attempt
 
@@ -394,7 +402,9 @@ class Dispatcher:
         slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
         if slot_request.puts is not None:
             self._submit(
-                Request(slot_request, slot_request.puts, SHARD_WIDE, deadline_ns, shard, stamp, ordered=True), shard
+                Request(slot_request, slot_request.puts, SHARD_WIDE, deadline_ns, shard, stamp, ordered=True),
+                shard,
+                slot_request.namespaces_epoch,
             )
             return
         if slot_request.operation is not None:
@@ -413,6 +423,7 @@ class Dispatcher:
                     consistency,
                 ),
                 shard,
+                slot_request.namespaces_epoch,
             )
             return
         expected = slot_request.watch_versions or []
@@ -420,6 +431,7 @@ class Dispatcher:
             shard,
             slot_request.routed_slot,
             slot_request.namespace,
+            slot_request.namespaces_epoch,
             client.protocol,
             deadline_ns,
             slot_request.in_doubt,
@@ -728,18 +740,23 @@ def _delete_replies(result: object) -> list[bytes]:
     return [b":1\r\n" if existed else b":0\r\n" for existed in result.previous.value]
 
 
-def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
+def _set_namespace(slot_request: SlotRequest, namespace: int, table: CommandTable) -> None:
     """Addresses a request to the namespace with this number, which now stores its database.
 
-    Raises: `Unavailable` if the request was made for the other kind of database, pinned or sharded. It would lack the
-    atomicity or the order that this kind promises.
+    Raises: `Unavailable` if the request was made for the other kind of database, pinned or sharded, and is more than
+    one command on one slot. It might lack the atomicity that it was promised.
     """
     pinned = is_pinned(namespace)
-    if pinned != (slot_request.slot == WHOLE_DATABASE):
-        raise Unavailable("the database was dropped, and created again as another kind", metadata=OTHER_KIND)
+    if pinned == (slot_request.slot == WHOLE_DATABASE):
+        slot_request.routed_slot = pinned_slot(namespace) if pinned else slot_request.slot
+    else:
+        first = slot_request.commands[0]
+        is_simple = len(slot_request.commands) == 1 and not (slot_request.blocking or slot_request.packed_keys)
+        slots = set(slots_in(namespace, table.find(first).keys(first) if is_simple else []))
+        if len(slots) != 1:
+            raise Unavailable("the database was converted or created again as another kind", metadata=OTHER_KIND)
+        slot_request.routed_slot = slots.pop()
     slot_request.namespace = namespace
-    if pinned:
-        slot_request.routed_slot = pinned_slot(namespace)
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:

@@ -124,6 +124,8 @@ class SlotRequest:
         # The dispatcher sets these.
         self.begun_ns = 0
         self.namespace = 0
+        self.namespaces_epoch = 0
+        """The epoch of the list in which `namespace` was looked up. A write in doubt keeps both."""
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
         self.shard = ShardId(-1)

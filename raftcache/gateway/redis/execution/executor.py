@@ -177,16 +177,15 @@ class LeaderExecutor:
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues a commit or a read of `batch` for this node's replica of the shard, with the earliest deadline of the
-        batch's calls.
+        """Queues a commit or a read of `batch` for this node's replica of the shard, with the earliest deadline and the
+        oldest list of namespaces among the batch's calls.
         """
-        deadline_ns = 1 << 62
+        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, local_only=True, latch=batch.latch)
         for run in batch.calls():
-            deadline_ns = min(deadline_ns, run.call.deadline_ns)
+            request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
+            request.namespaces_epoch = min(request.namespaces_epoch, run.call.namespaces_epoch)
         batch.is_committing = operation.writes()
-        self._requests.append(
-            Request(batch, operation, batch.slot, deadline_ns, batch.shard, local_only=True, latch=batch.latch)
-        )
+        self._requests.append(request)
 
     # --- Running ------------------------------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ CONTENDED: Final = {"redis": "contended"}
 CALL_HEAD_BYTES: Final = 512
 """An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""
 
-_HEAD: Final = struct.Struct("<IHIBQ?QQQQI")
+_HEAD: Final = struct.Struct("<IHIQBQ?QQQQI")
 _RESULT_HEAD: Final = struct.Struct("<IIII")
 
 
@@ -34,6 +34,8 @@ class LeaderCall:
     shard: ShardId
     slot: Slot
     namespace: int
+    namespaces_epoch: int
+    """The epoch of the list in which the sender has looked up `namespace`."""
     protocol: int
     """The RESP version in which the replies are to be encoded."""
     deadline_ns: int
@@ -134,7 +136,9 @@ def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
     stamp = call.stamp or SessionStamp(0, 0, 0)
     numbers = (stamp.session, stamp.sequence, stamp.first_unacked, call.sender, call.user)
     left_ns = max(0, call.deadline_ns - now_ns)
-    head = _HEAD.pack(call.shard, call.slot, call.namespace, call.protocol, left_ns, call.is_retry, *numbers)
+    head = _HEAD.pack(
+        call.shard, call.slot, call.namespace, call.namespaces_epoch, call.protocol, left_ns, call.is_retry, *numbers
+    )
     return pack([head, call.rights, pack(call.watch_versions), struct.pack(f"<{len(counts)}I", *counts), *arguments])
 
 
@@ -151,8 +155,8 @@ def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
     """
     parts = unpack(data)
     head, rights, expected, counts = parts[:4]
-    shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked, sender, user = _HEAD.unpack(
-        head
+    shard, slot, namespace, epoch, protocol, left_ns, repeated, session, sequence, first_unacked, sender, user = (
+        _HEAD.unpack(head)
     )
     stamp = SessionStamp(session, sequence, first_unacked, REDIS_SERVER) if session else None
     commands, at = [], 4
@@ -163,6 +167,7 @@ def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
         shard,
         slot,
         namespace,
+        epoch,
         protocol,
         now_ns + left_ns,
         repeated,

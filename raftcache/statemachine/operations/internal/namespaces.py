@@ -18,8 +18,7 @@ from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAlloca
 
 @dataclass(slots=True)
 class SetNamespaces(SystemOperation):
-    """A command of the cluster's controller that replaces the shard's list of namespaces, and the shard's part of each
-    one's quota.
+    """A command that replaces the shard's list of namespaces, and the shard's part of each one's quota.
 
     Result: a `WriteResult`, which fails if the command is out of date.
     """

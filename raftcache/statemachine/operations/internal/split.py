@@ -38,7 +38,7 @@ _CHECKSUM: Final = Struct(">Q16s")
 _CLOSE: Final = Struct(">IHQ")
 _ABORT: Final = Struct(">I")
 _OPEN: Final = Struct(">IHHHHQQ")
-_TOTALS: Final = Struct(">QQQQQ")
+_TOTALS: Final = Struct(">QQQQQQ")
 
 
 class SplitOperation(Operation):
@@ -213,13 +213,14 @@ class AbortSplit(SplitOperation):
 
 @dataclass(slots=True)
 class NamespaceTotals:
-    """What a closed shard holds of one namespace, and how many of its keys it has evicted, expired and created."""
+    """What a closed shard holds of one namespace, and the replicated counters of its `NamespaceStats`."""
 
     record_bytes: int
     keys: int
     evictions: int
     expirations: int
     creations: int
+    changes: int
 
 
 @dataclass(slots=True)
@@ -276,6 +277,7 @@ class OpenShard(SplitOperation):
             slot = pinned_slot(number) if is_pinned(number) else self.parent_slots[0]
             if self.slots[0] <= slot < self.slots[1]:
                 stats.evictions, stats.expirations = totals.evictions, totals.expirations
+                stats.changes = totals.changes
 
     def _part_of_share(self, share: int, *, held: int, parent_held: int) -> int:
         """Returns the new shard's part of the parent shard's quota `share`, in bytes or in keys. `held` is the new
@@ -308,7 +310,8 @@ class OpenShard(SplitOperation):
         """Writes the new shard's slots and all that it inherits to `writer`, for the log or for another node."""
         head = _OPEN.pack(self.parent, *self.parent_slots, *self.slots, self.revision, self.clock_ms)
         totals = [
-            _TOTALS.pack(of.record_bytes, of.keys, of.evictions, of.expirations, of.creations) for of in self.totals
+            _TOTALS.pack(of.record_bytes, of.keys, of.evictions, of.expirations, of.creations, of.changes)
+            for of in self.totals
         ]
         writer.write(body=(head, self.allocation.encode(), *totals))
 

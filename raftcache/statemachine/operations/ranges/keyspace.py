@@ -64,21 +64,20 @@ class KeyspaceRead(Operation):
 class CountKeys(KeyspaceRead):
     """A read that counts the keys of one namespace in one shard.
 
-    Its result is a `TransactionResult` of six `IncrementResult`s. In order, their values are: the number of stored
-    keys, the number of those with a TTL, the bytes of all stored records, the number of keys expired so far, the
-    number evicted so far, and the epoch of the shard's list of namespaces.
+    Its result is a `TransactionResult` of five `IncrementResult`s. In order, their values are: the number of stored
+    keys, the number of those with a TTL, the bytes of all stored records, the number of keys expired so far, and the
+    number evicted so far.
     """
 
     namespace: int
 
     def read(self, table: KeyTable) -> Result:
         """Returns the counts of the namespace in this shard, as the `IncrementResult`s of a `TransactionResult`:
-        stored keys, keys with a TTL, bytes, expired keys and evicted keys, and the epoch of the list of namespaces.
+        stored keys, keys with a TTL, bytes, expired keys and evicted keys.
         """
         used = table.namespaces.usage(self.namespace)
         stats = table.namespaces.stats.get(self.namespace) or NamespaceStats()
         counts = [used.keys, used.expiring, used.record_bytes, stats.expirations, stats.evictions]
-        counts.append(table.namespaces.allocation.epoch)
         return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
 
     def encode(self, writer: FieldWriter) -> None:

@@ -174,7 +174,7 @@ def test_a_cached_value_is_not_returned_after_its_right_is_revoked(world: World)
     assert "INVALID_REQUEST" == world.ada.outcome("Put", **first | {"key": b"b:k"})
     assert "INVALID_REQUEST" == world.ada.outcome("Put", **first | {"return_previous": False})
     world.auth.set_roles("ada", prefix_role(b"a:", namespace="other"))
-    assert "INVALID_REQUEST" == world.ada.outcome("Put", **first, namespace="other")
+    assert "SESSION_EXPIRED" == world.ada.outcome("Put", **first, namespace="other")
 
 
 def test_a_stamp_is_refused_for_an_operation_that_its_reply_does_not_fit(world: World) -> None:

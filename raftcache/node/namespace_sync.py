@@ -1,0 +1,243 @@
+"""Brings the list of namespaces from the cluster metadata to the shards, and finds out when they have it.
+
+    catalog ──► any node ──► the leader's node ──`SetNamespaces`──► the shard's log ──► any replica confirms it
+
+Rules of this file:
+- a leader proposes the list that its own node knows, from whichever node that came. So no single link is needed;
+- what one replica has applied is committed. So its word is enough, and no change waits for a silent node;
+- the catalog's leader ends a suspension that has lasted too long, because the node that began it may have died.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.namespaces import NamespaceList
+from raftcache.controller.quota_shares import scaled_share
+from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
+from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.shard.rpc.endpoint import ignore_response
+from raftcache.shard.rpc.messages import ADOPT_NAMESPACES, AdoptionRequest
+from raftcache.shard.settings import MS
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.statemachine.operations import SetNamespaces, WriteResult
+from raftcache.statemachine.tables.namespaces import Namespace, NamespaceStats, QuotaAllocation, QuotaShare
+
+ADOPTION_TIMEOUT_NS: Final = 4_000 * MS
+"""How long an admin call waits for the shards. It outlasts an election, or a delegation of the client cache."""
+SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * MS
+ALLOCATOR_TIMEOUT_NS: Final = 2_000 * MS
+"""How long a leader leaves a changed limit to the `QuotaAllocator`, which divides it by usage and so evicts less."""
+PROPOSALS_MAX: Final = 128
+"""The most lists that this node has in flight, which bounds the work of one turn."""
+
+ChangesByShard = dict[ShardId, int]
+OnAdopted = Callable[[int | RaftCacheError], None]
+
+
+@dataclass(slots=True, eq=False)
+class _AdoptionWait:
+    """One call of `NamespaceSync.await_adoption` in progress."""
+
+    request: AdoptionRequest
+    numbers: list[int]
+    deadline_ns: int
+    done: OnAdopted
+    awaited_nodes: set[NodeId]
+    """The nodes that should have the list too, and have neither confirmed that nor failed to respond."""
+    in_flight: set[NodeId] = field(default_factory=set)
+    confirmed: ChangesByShard = field(default_factory=dict)
+
+
+class NamespaceSync:
+    """Keeps the shards that this node leads at its list of namespaces, and waits for the shards of other nodes."""
+
+    def __init__(
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        space: SpaceGuard,
+        proposals: InternalProposals,
+        metadata: ReplicatedDocument[ClusterMetadata],
+    ) -> None:
+        self._env = env
+        self._registry = registry
+        self._space = space
+        self._proposals = proposals
+        self._metadata = metadata
+        self._epoch = 0
+        """The epoch of the list with which all replicas were last compared."""
+        self._behind_since_ns: dict[Replica, int] = {}
+        """The leaders whose shard has an older list than this node."""
+        self._proposing: set[Replica] = set()
+        self._unanswered: list[tuple[AdoptionRequest, Callable[[ChangesByShard | None], None]]] = []
+        self._waits: list[_AdoptionWait] = []
+        self._suspended_since_ns: dict[tuple[int, int], int] = {}
+
+    def tick(self) -> None:
+        """Finds leaders with an old list, repeats what has failed, and enforces the timeouts."""
+        if self._registry.metadata.namespaces.epoch:
+            self._update_leaders(self._registry.to_visit())
+            self._end_overdue_suspensions()
+        self._respond()
+        for wait in list(self._waits):
+            self._ask_nodes(wait)
+
+    # --- At the leaders -----------------------------------------------------------------------------------------------
+
+    def on_metadata(self) -> None:
+        """Proposes a changed list of namespaces to all shards that this node leads, after the current turn."""
+        if self._epoch != self._registry.metadata.namespaces.epoch:
+            self._env.scheduler.call_soon(partial(self._update_leaders, []))
+
+    def _update_leaders(self, replicas: list[Replica]) -> None:
+        """Proposes the list at the leaders that are known to lack it, and at those among `replicas` that do."""
+        listed, now_ns = self._registry.metadata.namespaces, self._env.clock.monotonic_ns()
+        if self._epoch != listed.epoch:
+            self._epoch, replicas = listed.epoch, list(self._registry.replicas.values())
+        for replica in [*self._behind_since_ns, *replicas]:
+            machine = self._serving_state(replica) if replica.is_leader else None
+            if machine is None or machine.namespaces.allocation.epoch >= listed.epoch:
+                self._behind_since_ns.pop(replica, None)
+                continue
+            waited_ns = now_ns - self._behind_since_ns.setdefault(replica, now_ns)
+            if (
+                replica in self._proposing
+                or len(self._proposing) >= PROPOSALS_MAX
+                or self._space.delete_refusal(replica)
+            ):
+                continue
+            if waited_ns >= ALLOCATOR_TIMEOUT_NS or not _changes_divided_limit(listed, machine):
+                self._proposing.add(replica)
+                operation = SetNamespaces(_next_allocation(listed, machine))
+                self._proposals.propose(replica.shard, operation, partial(self._on_proposed, replica))
+        if not self._behind_since_ns and all(request.epoch <= listed.epoch for request, _ in self._unanswered):
+            self._respond()
+
+    def _on_proposed(self, replica: Replica, outcome: object) -> None:
+        """Goes on with the remaining leaders when the last proposal has been applied. Errors wait for the next tick."""
+        self._proposing.discard(replica)
+        if isinstance(outcome, WriteResult) and not self._proposing:
+            self._update_leaders([])
+
+    def on_request(
+        self, sender: NodeId, request: AdoptionRequest, respond: Callable[[ChangesByShard | None], None]
+    ) -> None:
+        """Serves `ADOPT_NAMESPACES`. It responds when this node's leaders have the list, or else at the next tick."""
+        self._unanswered.append((request, respond))
+        if self._registry.metadata.namespaces.epoch < request.epoch:
+            self._metadata.pull_from(sender)
+        else:
+            self._update_leaders([])
+
+    def _respond(self) -> None:
+        """Responds to all waiting requests with what this node's replicas have applied by now."""
+        unanswered, self._unanswered = self._unanswered, []
+        for request, respond in unanswered:
+            changes = {
+                machine.shard: machine.namespaces.stats.get(request.namespace, NamespaceStats()).changes
+                for machine in map(self._serving_state, self._registry.replicas.values())
+                if machine is not None and machine.namespaces.allocation.epoch >= request.epoch
+            }
+            respond(changes if self._registry.metadata.namespaces.epoch >= request.epoch else None)
+
+    def _serving_state(self, replica: Replica) -> StateMachine | None:
+        """Returns the replica's state machine if it runs and serves slots."""
+        machine = replica.machine if self._registry.is_running(replica) else None
+        return machine if machine is not None and machine.ranges and machine.is_open else None
+
+    def _end_overdue_suspensions(self) -> None:
+        """Resumes the namespaces that have been suspended for `SUSPENSION_NS_MAX`, if this node leads the catalog."""
+        now_ns, suspensions = self._env.clock.monotonic_ns(), self._registry.metadata.namespaces.suspensions()
+        self._suspended_since_ns = {each: self._suspended_since_ns.get(each, now_ns) for each in suspensions}
+        overdue = {each for each, at_ns in self._suspended_since_ns.items() if now_ns - at_ns >= SUSPENSION_NS_MAX}
+        if overdue and self._registry.known_leader(CATALOG_SHARD) == self._registry.node:
+            self._suspended_since_ns |= dict.fromkeys(overdue, now_ns)
+            self._metadata.update(
+                lambda metadata: metadata.with_namespaces(metadata.namespaces.with_resumed(overdue)), ignore_response
+            )
+
+    # --- At the node that has changed the list ------------------------------------------------------------------------
+
+    def shards_of(self, number: int) -> set[ShardId]:
+        """Returns the shards that may hold keys of the namespace with this number."""
+        return {self._registry.owner(pinned_slot(number))} if is_pinned(number) else set(self._registry.owners)
+
+    def await_adoption(
+        self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted, *, by_nodes: bool = False
+    ) -> None:
+        """Waits until the shards of the namespaces `numbers` have the list of `epoch` or a later one. With `by_nodes`,
+        it also waits for the nodes that respond.
+
+        `done` gets the sum of `NamespaceStats.changes` of the first namespace, or `Unavailable` at the deadline.
+        """
+        nodes = set(self._registry.metadata.nodes if by_nodes else ())
+        wait = _AdoptionWait(AdoptionRequest(epoch, numbers[0] if numbers else 0), numbers, deadline_ns, done, nodes)
+        self._waits.append(wait)
+        self._ask_nodes(wait)
+
+    def _ask_nodes(self, wait: _AdoptionWait) -> None:
+        """Sends the wait's request to each node that owes no response."""
+        for node in sorted(self._registry.metadata.nodes.keys() - wait.in_flight):
+            wait.in_flight.add(node)
+            self._env.rpc.call(node, ADOPT_NAMESPACES, wait.request, partial(self._on_response, wait, node))
+        self._maybe_finish(wait)
+
+    def _on_response(self, wait: _AdoptionWait, node: NodeId, response: ChangesByShard | RaftCacheError | None) -> None:
+        """Notes the shards that `node` has confirmed."""
+        wait.in_flight.discard(node)
+        if response is not None:
+            wait.awaited_nodes.discard(node)
+        if isinstance(response, dict):
+            wait.confirmed |= response
+        self._maybe_finish(wait)
+
+    def _maybe_finish(self, wait: _AdoptionWait) -> None:
+        """Ends the wait if it is complete or overdue. The children of a split must confirm the list themselves."""
+        if wait not in self._waits:
+            return
+        missing = {shard for number in wait.numbers for shard in self.shards_of(number)} - wait.confirmed.keys()
+        if (missing or wait.awaited_nodes) and self._env.clock.monotonic_ns() < wait.deadline_ns:
+            return
+        self._waits.remove(wait)
+        if missing:
+            wait.done(Unavailable(f"shard {min(missing)} does not respond (see `raftcache status`)"))
+        else:
+            wait.done(sum([wait.confirmed[shard] for number in wait.numbers[:1] for shard in self.shards_of(number)]))
+
+
+def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:
+    """Returns whether `listed` gives a sharded namespace other limits than the shard knows."""
+    shares = machine.namespaces.shares
+    return any(
+        each.limits() != shares[each.number].namespace.limits()
+        for each in listed.by_name.values()
+        if each.number in shares and not is_pinned(each.number)
+    )
+
+
+def _next_allocation(listed: NamespaceList, machine: StateMachine) -> QuotaAllocation:
+    """Returns the allocation that gives the shard the namespaces `listed`, and moves no quota between shards."""
+
+    def share_of(namespace: Namespace) -> QuotaShare:
+        if is_pinned(namespace.number):
+            return QuotaShare(namespace, *namespace.limits())
+        old, ranges = machine.namespaces.shares.get(namespace.number, QuotaShare(Namespace())), machine.ranges
+        return QuotaShare(
+            namespace,
+            scaled_share(namespace.bytes_max, ranges, old_limit=old.namespace.bytes_max, old_share=old.bytes_max),
+            scaled_share(namespace.keys_max, ranges, old_limit=old.namespace.keys_max, old_share=old.keys_max),
+        )
+
+    term, sequence = machine.namespaces.allocation.stamp
+    shares = tuple(map(share_of, listed.by_name.values()))
+    return QuotaAllocation((term, sequence + 1), listed.epoch, listed.next_number, shares)

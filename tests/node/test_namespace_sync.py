@@ -1,0 +1,159 @@
+"""Flushes, drops and renames that some nodes or shards do not hear of."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.errors import NamespaceChanged, PreconditionFailed, Unavailable
+from raftcache.ids import ShardId
+from raftcache.shard.request import Request
+from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.operations import Put, WriteResult
+from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.nodes.cluster import CATALOG, InProcessNode, PendingRequest, administer
+
+NAME, COPY, OLD = "redis-0", "redis-1", "redis-2"
+
+
+class Scene:
+    """Three nodes with one shard. Database 0 has `price = old`, and database 1, of the other kind, `price = new`."""
+
+    def __init__(self, kind: str = "pinned") -> None:
+        self.servers = RedisServers(3, shards=1, kind=kind)
+        self.nodes = self.servers.nodes
+        self.catalog, self.leader, self.third = self.nodes
+        self.nodes.make_leader(self.catalog, CATALOG)
+        self.nodes.make_leader(self.leader)
+        self.admin("create", COPY, NamespaceChange(pinned=kind != "pinned"))
+        self.wire = self.servers.connect(self.leader)
+        self.wire.pipeline("SELECT 1", "SET price new", "SELECT 0", "SET price old")
+
+    def admin(self, method: str, *arguments: object, **options: object) -> Any:
+        return administer(self.nodes, getattr(self.catalog.administration.namespaces, method)(*arguments, **options))
+
+    def convert(self, versions: dict[str, str] | None = None) -> None:
+        self.admin("replace", NAME, replacement=COPY, old_name=OLD, if_versions=versions)
+
+    def versions(self) -> dict[str, str]:
+        return {each.namespace.name: each.version for each in self.admin("describe", "")}
+
+    def old_keys(self) -> object:
+        return self.servers.connect(self.leader).pipeline("SELECT 2", "KEYS *")[1]
+
+
+def keep_metadata_from(node: InProcessNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node.engine.metadata_cache, "adopt", lambda document: None)
+
+
+@pytest.mark.parametrize("kind", ["pinned", "sharded"])
+def test_a_node_that_missed_a_conversion_never_uses_the_original(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each way in which a Redis command travels is refused under the old mapping, and repeated under the new one."""
+    scene = Scene(kind)
+    keep_metadata_from(scene.third, monkeypatch)
+    scene.convert()
+    pipelines = [["GET price"], ["GETRANGE price 0 9"], ["SET a 1"], ["SET b 1", "SET c 1"], ["INCR d"], ["HSET e f 1"]]
+    wires = [scene.servers.connect(scene.third) for _ in pipelines]
+    for wire, commands in zip(wires, pipelines, strict=True):
+        wire.send(*commands)
+    for _ in range(5):
+        scene.servers.tick()
+    assert not any(wire.received for wire in wires)
+    monkeypatch.undo()
+    replies = [wire.replies(len(commands))[-1] for wire, commands in zip(wires, pipelines, strict=True)]
+    assert [b"new", b"new", b"OK", b"OK", 1, 1] == replies
+    assert (6, [b"price"]) == (scene.wire.call("DBSIZE"), scene.old_keys())
+
+
+def test_outdated_and_current_writes_are_judged_apart() -> None:
+    """Writes to one number that wait for the same entry keep their own epochs."""
+    scene = Scene()
+    before = scene.leader.engine.metadata.namespaces
+    scene.convert()
+    number, asked = before.named(NAME).number, []
+    epochs = [before.epoch, scene.leader.engine.metadata.namespaces.epoch, before.epoch]
+    for epoch in epochs:
+        put = Request(None, Put(b"k", b"v", namespace=number), slot_in(number, b"k"), 1 << 60, namespaces_epoch=epoch)
+        asked.append(PendingRequest(put))
+        scene.leader.engine.submit([put], asked[-1])
+    scene.nodes.tick(2)
+    assert [NamespaceChanged, WriteResult, NamespaceChanged] == [type(each.result) for each in asked]
+
+
+def test_a_conversion_is_refused_after_any_change_but_an_expiry() -> None:
+    """The original keeps its name and serves again, so no acknowledged write is left behind."""
+    scene = Scene()
+    for command in ("SET price 1", "EXPIRE price 100", "DEL price", "HSET h f 1", "FLUSHDB", "FLUSHDB"):
+        versions = scene.versions()
+        scene.wire.call(command)
+        with pytest.raises(PreconditionFailed, match="were changed"):
+            scene.convert(versions)
+        assert not scene.catalog.engine.metadata.namespaces.suspensions()
+    scene.wire.call("SET brief 1 PX 500")
+    versions = scene.versions()
+    scene.servers.until(lambda: scene.admin("describe", NAME)[0].expirations == 1)
+    scene.convert(versions)
+    assert b"new" == scene.wire.call("GET price")
+
+
+def test_a_delayed_conversion_does_not_take_the_copy_of_a_later_one() -> None:
+    """That copy may be unfinished."""
+    scene = Scene()
+    versions = scene.versions()
+    scene.admin("drop", COPY)
+    scene.admin("create", COPY, NamespaceChange())
+    with pytest.raises(PreconditionFailed, match=COPY):
+        scene.convert(versions)
+
+
+@pytest.mark.parametrize(("method", "options"), [("drop", {}), ("rename", {"new_name": OLD})])
+def test_a_name_stays_while_a_shard_still_serves_it(
+    method: str, options: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise another shard could serve the name's next owner at the same time."""
+    scene = Scene()
+    keep_metadata_from(scene.leader, monkeypatch)
+    monkeypatch.setattr(scene.catalog.engine.controller.parts.quota_allocator, "tick", lambda: None)
+    before = scene.catalog.engine.metadata.namespaces.by_name
+    with pytest.raises(Unavailable, match="shard 1"):
+        scene.admin(method, NAME, **options)
+    assert before == scene.catalog.engine.metadata.namespaces.by_name
+
+
+def test_a_suspension_ends_if_nobody_finishes_the_change() -> None:
+    """Requests wait while the namespace is suspended, and are served once the catalog's leader has resumed it."""
+    scene = Scene()
+
+    def suspend(old: ClusterMetadata) -> ClusterMetadata:
+        return replace(old, namespaces=old.namespaces.with_suspended([old.namespaces.named(NAME)]))
+
+    scene.third.engine.replicated_metadata.update(suspend, lambda _: None)
+    scene.nodes.tick(3)
+    wire = scene.servers.connect(scene.leader)
+    wire.send("GET price")
+    scene.servers.tick()
+    assert not wire.received
+    assert [b"old"] == wire.replies(1)
+
+
+def test_a_flush_needs_no_link_between_the_leaders_of_catalog_and_shard() -> None:
+    """The shard's leader learns the new number from the third node, whichever node makes the flush."""
+    scene = Scene()
+    scene.nodes.cut(scene.catalog, scene.leader)
+    for node in (scene.third, scene.catalog):
+        assert b"OK" == scene.servers.connect(node).call("FLUSHDB")
+        assert [None, b"OK"] == scene.servers.connect(scene.third).pipeline("GET price", "SET price 1")
+    assert scene.catalog.leads(CATALOG)
+    assert scene.leader.leads(ShardId(1))
+
+
+def test_a_new_limit_needs_no_such_link_either() -> None:
+    """A leader that the quota allocator cannot reach takes its share by itself."""
+    scene = Scene("sharded")
+    scene.nodes.cut(scene.catalog, scene.leader)
+    wire = scene.servers.connect(scene.third)
+    assert b"OK" == wire.call("CONFIG SET maxmemory 1mb")
+    number = scene.third.engine.metadata.namespaces.named(NAME).number
+    assert 1 << 20 == scene.leader.replica().machine.namespaces.shares[number].bytes_max
