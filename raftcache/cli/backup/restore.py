@@ -87,7 +87,7 @@ def verify_files(
 
 
 def complete_manifest(archive: BackupArchive) -> BackupManifest:
-    """Returns the manifest of a backup that can be restored, and warns on standard error if the backup lacks slots.
+    """Returns the manifest of a backup that can be restored, and warns on standard error if the backup lacks keys.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
@@ -98,6 +98,11 @@ def complete_manifest(archive: BackupArchive) -> BackupManifest:
     manifest.check_slots(path=archive.url)
     if manifest.missing_slots:
         note(f"{archive.name} lacks the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
+    if renamed := sorted({name for names in manifest.copied_before_rename().values() for name in names}):
+        note(
+            f"{archive.name} was made while {', '.join(renamed)} got these names, and may lack some of their keys. "
+            "After `namespace convert NAME`, all keys are in NAME.old"
+        )
     return manifest
 
 

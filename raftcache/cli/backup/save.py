@@ -7,6 +7,7 @@ Rules of this file:
 - If a node fails, its shards are read from other replicas in the next attempt.
 - A shard that is split before its copy is being read is replaced by the two new shards in the next attempt. If it is
   saved, they are left out. So each slot is saved once.
+- A shard is saved again if a namespace was renamed after its copy and before that of another shard.
 - The users are read last. So the backup is closed if the cluster was closed before its last shard was copied, also if
   the save is resumed much later.
 """
@@ -39,6 +40,8 @@ NODE_BYTES_PER_SECOND = 6 << 20
 """What each node adds to the default rate limit of a backup. At this rate the clients' p99 is a little less than twice its usual
 value on a host without a spare core (`benchmarks/operations/backup.py`).
 """
+RENAMES_MAX = 5
+"""How often a save copies shards again because of a rename, before it gives up."""
 COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
 """The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
@@ -82,7 +85,12 @@ def save_backup(
     copy_rate = 2 * math.ceil(bytes_per_second / len(cluster.nodes))
     failed: set[tuple[int, int]] = set()
     split: set[int] = set()
-    while plan := _choose_sources(cluster, manifest, failed):
+    renames = 0
+    while (plan := _choose_sources(cluster, manifest, failed)) or manifest.copied_before_rename():
+        if not plan:
+            renames += 1
+            _discard_outdated_shards(archive, manifest, renames)
+            continue
         records = sum(shard.keys for shards in plan.values() for shard in shards)
         progress = TransferProgress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
         saving = _SaveAttempt(archive, manifest, target, progress, failed, split)
@@ -134,6 +142,15 @@ def report_interval(target: Target, interval_ms: int) -> None:
     request = admin_pb2.ReportBackupRequest(interval_ms=interval_ms)
     with AdminClient(target) as admin:
         admin.call_with_retries("ReportBackup", request, admin_pb2.ReportBackupResponse)
+
+
+def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, renames: int) -> None:
+    """Discards the shards that were copied before a rename. Raises: `CliError` if `renames` exceeds `RENAMES_MAX`."""
+    if renames > RENAMES_MAX:
+        hint = "`--resume` continues the backup"
+        raise CliError("namespaces keep being converted or renamed", code=ExitCode.UNAVAILABLE, hint=hint)
+    note("a namespace was converted or renamed meanwhile, so some shards are saved again")
+    archive.discard_shards(manifest, manifest.copied_before_rename())
 
 
 def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> admin_pb2.GetClusterResponse:

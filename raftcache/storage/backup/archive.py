@@ -19,7 +19,7 @@ import fnmatch
 import os
 import secrets
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
@@ -137,6 +137,12 @@ class BackupArchive:
                 self._require_unchanged(manifest)
                 manifest.shards[head.shard] = saved
                 self._write(MANIFEST, manifest.encode())
+
+    def discard_shards(self, manifest: BackupManifest, shards: Container[int]) -> None:
+        """Removes `shards` from the manifest of an unfinished backup. `finish` deletes their files."""
+        self._require_unchanged(manifest)
+        manifest.shards = {number: each for number, each in manifest.shards.items() if number not in shards}
+        self._write(MANIFEST, manifest.encode())
 
     def finish(
         self, manifest: BackupManifest, auth: AuthTable, verify: Callable[[BackupManifest], None] | None = None

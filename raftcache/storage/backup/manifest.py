@@ -8,7 +8,7 @@ from hashlib import sha256
 import msgspec
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
@@ -147,6 +147,14 @@ class BackupManifest:
         heads = [shard.head for shard in self.shards.values()]
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
+    def copied_before_rename(self) -> dict[int, list[str]]:
+        """Returns the shards that were copied before some of `namespaces` got their names, each with those names. A
+        namespace is filled before it gets its name, so such a copy may lack its keys.
+        """
+        listed = self.namespaces
+        found = {number: _renamed_since(shard.head, listed) for number, shard in self.shards.items() if shard.complete}
+        return {number: names for number, names in found.items() if names}
+
     def encode(self) -> bytes:
         """Returns the content of the backup's `manifest.json`, with its format version and a SHA-256 checksum."""
         fields = asdict(self) | {"format": FORMAT}
@@ -174,6 +182,20 @@ class BackupManifest:
         if manifest.complete and manifest.auth is None and found != FORMAT_WITHOUT_USERS:
             raise Corruption(f"{path} does not name the file with the users and roles")
         return manifest
+
+
+def _renamed_since(head: BackupShardHeader, listed: list[Namespace]) -> list[str]:
+    """Returns the names of the namespaces in `listed` that may have keys in a shard, and were renamed after its copy."""
+    names = {each.number: each.name for each in listed}
+    # Backups of release 0.4 have no `renamed_epoch`. In them, a rename shows as a number with two names.
+    pairs = [(each.name, names.get(each.number, each.name)) for each in head.namespaces]
+    moved = {name for pair in pairs if pair[0] != pair[1] for name in pair}
+    return [
+        each.name
+        for each in listed
+        if (each.renamed_epoch > head.namespaces_epoch or each.name in moved)
+        and (not is_pinned(each.number) or head.owns(pinned_slot(each.number)))
+    ]
 
 
 def _slots_of(shards: Iterable[SavedShard]) -> set[int]:
