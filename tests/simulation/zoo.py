@@ -38,7 +38,6 @@ from raftcache.controller.balancer import planner, score
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
-from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -46,7 +45,9 @@ from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
+from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
@@ -129,6 +130,7 @@ from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH, NamespaceTable
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.storage.backup.manifest import BackupManifest
@@ -1411,10 +1413,12 @@ def gone_is_wrong_shard(patch: Patches) -> None:
 def _scan_as_empty(patch: Patches, phase: ShardPhase) -> None:
     """Makes shards in this `phase` return an empty page to a scan, because they own no slot."""
 
-    def read(self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0) -> Any:
+    def read(
+        self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH
+    ) -> Any:
         if isinstance(operation, Scan) and self.ownership.phase is phase:
             return ScanResult(self.revision, [], 0)
-        return original(self, operation, slot, now_ms)
+        return original(self, operation, slot, now_ms, namespaces_epoch)
 
     original = patch.set(StateMachine, "read", read)
 
@@ -1490,13 +1494,31 @@ def saved_without_read_barrier(patch: Patches) -> None:
     patch.set(BackupAdmin, "_read_barrier", read_barrier)
 
 
-@_bug("a flush takes a closed shard for flushed", "its children open with the old number", "splits flush")
-def flush_skips_children(patch: Patches) -> None:
-    def poll_shards(self: DatabaseChange) -> None:
-        self._unconfirmed = set(filter(self._env.gateway.routes.owns_slots, self._unconfirmed))
-        original(self)
+@_bug("a flush waits for one shard only", "the others still serve the old number", "splits flush")
+def flush_skips_shards(patch: Patches) -> None:
+    original = patch.set(NamespaceSync, "shards_of", lambda self, number: {min(original(self, number))})
 
-    original = patch.set(DatabaseChange, "_poll_shards", poll_shards)
+
+@_bug("a shard serves a number whatever name led to it", "a node misses a conversion", "conversions")
+def renamed_namespace_served(patch: Patches) -> None:
+    original = patch.set(NamespaceTable, "refusal", lambda self, number, epoch=0: original(self, number))
+
+
+@_bug("a conversion ignores writes during its copy", "they stay in the original", "conversions")
+def converted_despite_writes(patch: Patches) -> None:
+    original = patch.set(
+        NamespaceAdmin, "_update_names", lambda self, name, change, if_versions=None: original(self, name, change)
+    )
+
+
+@_bug("a backup mixes shards from before and after a conversion", "the copy is incomplete", "conversions and backups")
+def backup_spans_conversion(patch: Patches) -> None:
+    patch.set(BackupManifest, "copied_before_rename", lambda self: {})
+
+
+@_bug("only the catalog's leader tells shards of namespaces", "its link to a leader is broken", "broken link")
+def namespaces_need_one_link(patch: Patches) -> None:
+    patch.set(NamespaceSync, "_update_leaders", lambda self, replicas: None)
 
 
 @_bug("a count continues in only one child of a shard", "a token names slots", "splits range")
@@ -1727,8 +1749,10 @@ def _alter_reads_for_copies(patch: Patches, alter: Callable[[StateMachine, Any],
     """Calls `alter` with the state machine and the result whenever a leader has read a key for a copy."""
 
     def send_copy(self: CacheLeader, fetch: Any, now_ns: int) -> Any:
-        def read(self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0) -> Any:
-            result = plain_read(self, operation, slot, now_ms)
+        def read(
+            self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH
+        ) -> Any:
+            result = plain_read(self, operation, slot, now_ms, namespaces_epoch)
             alter(self, result)
             return result
 

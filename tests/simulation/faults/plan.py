@@ -67,6 +67,8 @@ CACHE_FAULTS = ("pause", "cut", "cut responses", "lag", "never acknowledge", "re
 """The faults of a caching client. With "lag", responses take up to two delegations. "reset" ends its streams and
 the nodes notice first; with "reconnect" the client does. After "kill" and "close" a new process takes its place.
 """
+ALL_SHARDS_SHARE = 0.4
+"""The share of the seeds without splits that may flush, convert and back up."""
 SPLIT_SHARE = 0.4
 SPLIT_STEPS = (
     "listed",
@@ -159,7 +161,7 @@ class Fault:
     """
     step: str = ""
     """One of `SPLIT_STEPS`, if the fault waits from `at_ms` on until a split reaches that step. Without a `node`, it then
-    hits the node that has reached it.
+    hits the node that has reached it. With "renaming" it waits for the last step of a conversion.
     """
 
     def __str__(self) -> str:
@@ -277,6 +279,8 @@ class Plan:
     """Whether the seed also draws from the workloads in `workloads.all_shards`."""
     interrupts_backups: bool = False
     """Whether backups often fail at their first or last step, and must be resumed."""
+    must_serve: bool = False
+    """Whether the faults are so mild that a flushed database must serve again before they end."""
     repeats_imports: bool = False
     """Whether the children of a split get their first copied records once more when the copy is almost complete."""
     split_retention_ms: int = ClusterSettings().split_retention_ms
@@ -392,6 +396,8 @@ def draw_plan(
     draw = random.Random(f"lasting {seed}")
     if seed >= FIRST_LASTING_SEED and draw.random() < LASTING_SHARE:
         plan = _with_lasting_fault(plan, draw.choice(LASTING_FAULTS))
+    if seed >= FIRST_ALL_SHARDS_SEED and random.Random(f"all shards {seed}").random() < ALL_SHARDS_SHARE:
+        plan = replace(plan, calls_all_shards=True)
     return with_caches(plan) if caches else plan
 
 
@@ -905,6 +911,25 @@ def _resumed_backups(plan: Plan, script: _Script) -> Plan:
     )
 
 
+def _conversions(plan: Plan, script: _Script) -> Plan:
+    """A node is cut off or paused just when the copy of a database gets its name."""
+    for kind in script.draw.choices(["isolate", "isolate", "pause"], k=4):
+        script.faults.append(Fault(0, kind, script.draw.choice([0, 4, 4]), for_ms=900, step="renaming"))
+    return replace(plan, features=("namespace",), nodes=4, shards=script.draw.choice([1, 2]), clients=0)
+
+
+def _conversions_and_backups(plan: Plan, script: _Script) -> Plan:
+    """A database is converted while it is saved, and is restored from those backups."""
+    return replace(plan, features=("namespace", "backup"), shards=3, clients=0)
+
+
+def _broken_link(plan: Plan, script: _Script) -> Plan:
+    """A database is flushed while one link stays broken."""
+    node, to = script.draw.sample([1, 2, 3], 2)
+    script.faults.append(Fault(1_500, "cut", node, to=to))
+    return replace(plan, features=("namespace",), shards=3, clients=0, safety_ms=12_000, must_serve=True)
+
+
 def _many_splits(plan: Plan, script: _Script) -> Plan:
     """Many splits race with deletes. A node pauses as each shard closes, so the children that it leads open late."""
     script.faults += [Fault(0, "pause", script.draw.randint(1, 3), for_ms=300, step="closed") for _ in range(4)]
@@ -1019,6 +1044,9 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "isolated leaseholders": partial(_deposed_leaseholders, kind="isolate leader"),
     "copied directory": _copied_directory,
     "resumed backups": _resumed_backups,
+    "conversions": _conversions,
+    "conversions and backups": _conversions_and_backups,
+    "broken link": _broken_link,
     "shared host": _shared_host,
     "lost node": _lost_node,
     "slow learner": _slow_learner,

@@ -33,7 +33,7 @@ CAUGHT_BY = {
     "parent_history_not_asked": (0, "split: compacted"),
     "count_skips_a_child": (2, "split: count"),
     "range_delete_skips_a_child": (2, "split: range delete"),
-    "flush_skips_children": (0, "split: flush"),
+    "flush_skips_shards": (2, "split: flush"),
     "split_shard_not_saved": (0, "split: backup slots"),
     "children_saved_beside_parent": (0, "split: backup slots"),
     "saved_without_read_barrier": (0, "split: backup keys"),

@@ -6,6 +6,7 @@ from dataclasses import replace
 from tests.simulation.faults.plan import Plan, draw_plan, splitting
 from tests.simulation.workloads.all_shards.backups import BackupWorkload
 from tests.simulation.workloads.all_shards.flushes import FlushWorkload
+from tests.simulation.workloads.all_shards.namespaces import NamespaceWorkload
 from tests.simulation.workloads.all_shards.ranges import RangeWorkload
 from tests.simulation.workloads.client_cache.readers import CacheReaders
 from tests.simulation.workloads.client_cache.writers import CacheWriters
@@ -38,9 +39,10 @@ FIRST_REDIS_SEED = 1_798_300_000
 ALL_SHARDS_FEATURES: dict[str, type[Feature]] = {
     "backup": BackupWorkload,
     "flush": FlushWorkload,
+    "namespace": NamespaceWorkload,
     "range": RangeWorkload,
 }
-"""The workloads whose calls involve all shards. Only seeds with splits draw them."""
+"""The workloads whose calls involve all shards. Seeds with splits draw them, and some others."""
 
 
 def features_of(plan: Plan) -> list[type[Feature]]:

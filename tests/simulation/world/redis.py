@@ -6,16 +6,25 @@ Caveat: scripts are left out, because Lua runs in a child process.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
+from raftcache.auth.audit import AuditLog
+from raftcache.auth.authorizer import Authorizer
+from raftcache.auth.hashing import TOKEN_PREFIX, token_digest, token_id_of
+from raftcache.auth.password_verifier import PasswordVerifier
+from raftcache.auth.roles import Role
+from raftcache.auth.table import AuthTable, Token
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.node.auth_sync import AuthSync
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.statemachine.model.limits import KvLimits
+from tests.framework.auth import FAR_FUTURE_MS, ManualHashScheduler
 from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
@@ -27,6 +36,23 @@ PAUSE_NS = 300_000
 """The time between two turns of a server whose commands pause wherever they can. So commits are applied in the middle of
 other commands.
 """
+AUTH_GRACE_MS = 2_500
+
+
+def token_of(user: str) -> bytes:
+    """Returns the token that `table_with_users` gives to `user`."""
+    return TOKEN_PREFIX + user.encode() + b"_secret"
+
+
+def table_with_users(roles: dict[str, Role]) -> AuthTable:
+    """Returns a table with access control on, the administrator `root`, and a user for each of `roles`."""
+    table = AuthTable(roles=roles)
+    for user in ["root", *roles]:
+        table = table.with_new_user(user, roles=(user if user in roles else "admin",))
+        table = table.with_token(
+            token_id_of(token_of(user)), Token(user, token_digest(token_of(user)), 0, FAR_FUTURE_MS)
+        )
+    return replace(table, enabled=True)
 
 
 class SimulatedRedis:
@@ -39,10 +65,19 @@ class SimulatedRedis:
         self.sockets: dict[SimulatedSocket, None] = {}
         """The open sockets of its clients, oldest first."""
         limits = KvLimits(collection_page_bytes=node.world.page_bytes)
-        gateway = Gateway(process, build_routes(process, ""), node.clock, limits, GatewaySettings())
+        clock = node.clock
+        authorizer = Authorizer(clock, PasswordVerifier(clock, ManualHashScheduler()), AuditLog(_ignore, clock))
+        if node.world.auth.enabled:
+            sync = AuthSync(process, authorizer, grace_ms=AUTH_GRACE_MS)
+            self.call_later(0, lambda: self._tick(sync))
+        gateway = Gateway(process, build_routes(process, ""), clock, limits, GatewaySettings(), authorizer)
         limiter = ClientLimiter(ClientLimits(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=_raise)
         self.server = RedisServer(gateway, process.relay, NamespaceUpdater(process), limiter, settings, self)
         self.listener = ClientListener(limiter, self.server.connect)
+
+    def _tick(self, sync: AuthSync) -> None:
+        sync.tick()
+        self.call_later(0.1, lambda: self._tick(sync))
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         if self._pauses:
@@ -64,16 +99,20 @@ class SimulatedRedis:
 class SimulatedSocket:
     """A client's connection to a simulated Redis server. To the server it is an asyncio transport.
 
-    The client gets the server's bytes through `on_data`, and empty bytes when the connection has ended.
+    The client gets the server's bytes through `on_data`, and empty bytes when the connection has ended. With access
+    control the socket first signs in as `user`, and ends the connection if that fails.
     """
 
-    def __init__(self, redis: SimulatedRedis, on_data: Callable[[bytes], None]) -> None:
+    def __init__(self, redis: SimulatedRedis, on_data: Callable[[bytes], None], user: str = "root") -> None:
         self.redis = redis
         self._on_data: Callable[[bytes], None] | None = on_data
         self._closed = False
         self._connection = redis.server.connect(redis.listener)
         redis.sockets[self] = None
         self._to_server(lambda: self._connection.connection_made(self))
+        self._signs_in = redis.node.world.auth.enabled
+        if self._signs_in:
+            self.send(b"AUTH %b %b\r\n" % (user.encode(), token_of(user)))
 
     # --- Called by the client -----------------------------------------------------------------------------------------
 
@@ -95,6 +134,11 @@ class SimulatedSocket:
     def write(self, data: bytes) -> None:
         world = self.redis.node.world
         world.trace(data)
+        if self._signs_in:
+            self._signs_in = False
+            if data == b"+OK\r\n":
+                return
+            data = data[5:] if data.startswith(b"+OK") else b""
         world.after(DELAY_NS, lambda: self._on_data(data) if self._on_data else None, kind=EventKind.CLIENT)
 
     def reset(self) -> None:

@@ -23,6 +23,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from zlib import crc32
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import initial_metadata
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
@@ -31,6 +32,7 @@ from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
+from raftcache.storage.backup.archive import BackupArchive
 from tests.simulation.checkers.client_cache import ClientCacheChecker
 from tests.simulation.checkers.history import History
 from tests.simulation.checkers.invariants import InvariantChecker
@@ -94,6 +96,10 @@ class World:
         """Answers a read from the cache of some client, or returns None. The workload of caching clients sets it."""
         self.inject_cache_fault: Callable[[Fault], None] = lambda fault: None
         """Does a fault to a caching client. The workload of caching clients sets it."""
+        self.auth = AuthTable()
+        """The users with which the cluster begins, which a workload may set. Only the Redis servers check them."""
+        self.on_backup: list[Callable[[BackupArchive, int], None]] = []
+        """The functions that get each complete backup, and the time at which it began."""
         self.redis_settings: RedisSettings | None = None
         """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
         self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
@@ -357,7 +363,7 @@ class World:
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
         entries = [node.server.entry for node in first if node.server is not None]
         plan = initial_metadata(self.cluster, entries, self.plan.shards)
-        plan = replace(plan, settings=self.plan.cluster_settings())
+        plan = replace(plan, settings=self.plan.cluster_settings(), auth=self.auth)
         self.splits.start(plan)
         for node in first:
             assert node.server is not None

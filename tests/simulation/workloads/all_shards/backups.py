@@ -40,7 +40,7 @@ class BackupWorkload(SequentialWorkload):
         world = self.world
         for number in itertools.count():
             yield self.pause(2_000 if world.healed else 200)
-            archive = BackupArchive(LOCATION, str(number))
+            archive, start_ns = BackupArchive(LOCATION, str(number)), world.now_ns
             acknowledged, closed = set(self._keys.acknowledged), len(world.splits.closed)
             while not (archive.exists() and archive.manifest().complete):
                 try:
@@ -52,6 +52,8 @@ class BackupWorkload(SequentialWorkload):
                     yield self.pause(1_000)
             world.checker.count("backups" + " across a split" * (closed < len(world.splits.closed)))
             self._check(archive, acknowledged)
+            for check in world.on_backup:
+                check(archive, start_ns)
 
     def _check(self, archive: BackupArchive, acknowledged: set[bytes]) -> None:
         shards = archive.manifest().shards.values()

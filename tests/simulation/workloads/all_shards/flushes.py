@@ -10,10 +10,9 @@ from raftcache.errors import NamespaceNotFound, RaftCacheError
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.statemachine.operations import Get
-from tests.simulation.workloads.all_shards.sequential import Done, SequentialWorkload, Steps
+from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Steps
 from tests.simulation.workloads.feature import Outcome
 from tests.simulation.world.nodes import SimulatedNode
-from tests.simulation.world.redis import SimulatedSocket
 from tests.simulation.world.world import World
 
 DATABASE = 1
@@ -46,7 +45,7 @@ class FlushWorkload(SequentialWorkload):
     def _write(self) -> Steps:
         for number in itertools.count():
             yield self.pause(300)
-            if (yield from self._command(b"SET flushed%d v" % number)) == b"+OK":
+            if (yield from self.redis(DATABASE, b"SET flushed%d v" % number)) == b"OK":
                 self._acknowledged.append(b"flushed%d" % number)
             if self.random.random() < 0.1:
                 self.run(self._flush())
@@ -55,14 +54,14 @@ class FlushWorkload(SequentialWorkload):
         world, keys = self.world, self._acknowledged[-PROBES:]
         old = world.splits.metadata.namespaces.by_name.get(namespace_of_database(DATABASE))
         closed = len(world.splits.closed)
-        if old is None or (yield from self._command(b"FLUSHDB")) != b"+OK":
+        if old is None or (yield from self.redis(DATABASE, b"FLUSHDB")) != b"OK":
             return
         world.checker.count("flushes" + " across a split" * (closed < len(world.splits.closed)))
         for _ in range(PROBES):
             get = Get(b"%d" % self.random.getrandbits(16), namespace=old.number)
             self.ask(get, partial(self._on_old_number_read, get))
         for key in reversed(keys):
-            if (yield from self._command(b"EXISTS " + key)) == b":1":
+            if (yield from self.redis(DATABASE, b"EXISTS " + key)) == 1:
                 world.fail("split: flush", f"{key!r} still exists")
 
     def _on_old_number_read(self, get: Get, outcome: Outcome) -> None:
@@ -70,19 +69,3 @@ class FlushWorkload(SequentialWorkload):
             self.world.checker.count("reads of a flushed database refused")
         elif outcome is not None and not isinstance(outcome, RaftCacheError):
             self.world.fail("split: flush", f"{get} returns {outcome}")
-
-    def _command(self, command: bytes) -> Steps:
-        """Sends a command to a random node, and returns its one-line reply, or None if the connection has ended."""
-        node, received = (yield from self.member()), bytearray()
-
-        def send(done: Done) -> None:
-            def on_data(data: bytes) -> None:
-                received.extend(data)
-                if not data or received.count(b"\r\n") == 2:
-                    socket.hang_up(abruptly=True)
-                    done(received.splitlines()[1] if data else None)
-
-            socket = SimulatedSocket(node.redis, on_data)
-            socket.send(b"SELECT %d\r\n%b\r\n" % (DATABASE, command))
-
-        return (yield send)

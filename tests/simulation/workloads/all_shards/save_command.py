@@ -8,8 +8,7 @@ Caveat: the command reads from one node after the other, and not in parallel.
 """
 
 import random
-import types
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -22,24 +21,23 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.backup import save
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
-from raftcache.errors import DeadlineExpired, RaftCacheError
+from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.backup import BackupService
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.cluster_status import cluster_info
-from raftcache.shard.settings import MS
+from raftcache.node.node import Node
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.backup.stream import pack
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.state import read_commit
-from tests.simulation.workloads.all_shards.sequential import Done, SequentialWorkload, Step, Steps
-from tests.simulation.world.event_kinds import EventKind
-from tests.simulation.world.nodes import SimulatedClock, SimulatedNode
+from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Step, Steps
+from tests.simulation.world.nodes import SimulatedClock
 
 TARGET = Target((), "the simulator", timeout=2.0)
 ATTEMPTS_MAX = 3
-ATTEMPT_NS = 1_000 * MS
+ATTEMPT_MS = 1_000
 READ_BYTES = 2_000
 """The most bytes in one read of a copy, so that even a small shard takes several."""
 METHODS = {
@@ -65,8 +63,6 @@ class SimulatedSave:
             "cli.backup.save.SystemClock": lambda: SimulatedClock(self._world, 0, 100),
             "cli.backup.save.time": SimpleNamespace(sleep=self._sleep),
             "cli.backup.save.note": _ignore,
-            "node.admin.backup.wait_for_callback": _wait_for_callback,
-            "node.admin.peer_client.wait_for_callback": _wait_for_callback,
             "storage.backup.archive.secrets": SimpleNamespace(randbits=workload.random.getrandbits),
             "storage.state.store.BackupCopy": _MemoryCopy,
         }.items():
@@ -93,7 +89,9 @@ class SimulatedSave:
             raise CliError("the backup is interrupted", code=ExitCode.UNAVAILABLE)
         for _ in range(ATTEMPTS_MAX):
             self._sleep(0.02)
-            outcome = self._wait(partial(self._call, name, request))
+            outcome = self._wait(
+                partial(self._workload.admin, partial(self._serve, name, request), timeout_ms=ATTEMPT_MS)
+            )
             if isinstance(outcome, response):
                 return outcome
             if outcome.definite and not outcome.retryable and not isinstance(outcome, DeadlineExpired):
@@ -115,36 +113,16 @@ class SimulatedSave:
 
     # --- In the world's thread ----------------------------------------------------------------------------------------
 
-    def _call(self, name: str, request: Any, done: Done) -> None:
-        """Makes one admin call at a random node. `done` gets the response or the error."""
-        world = self._world
-        world.after(ATTEMPT_NS, partial(done, DeadlineExpired("no response")), kind=EventKind.CLIENT)
-        if members := [node for node in world.reachable() if node.engine is not None]:
-            node = self._workload.random.choice(members)
-            world.after(0, lambda: self._resume(node, self._serve(node, name, request), done, None), node=node)
-
-    async def _serve(self, node: SimulatedNode, name: str, request: Any) -> Any:
+    async def _serve(self, name: str, request: Any, node: Node) -> Any:
         if name == "GetCluster":
             peers = [each for each in self._world.nodes.values() if self._world.connected(node.node, each.node)]
-            metadata = node.server.require_engine().metadata
+            metadata = node.require_engine().metadata
             statuses = {
                 each.node: each.server.status() for each in peers if each.engine and each.node in metadata.nodes
             }
             return cluster_message(cluster_info(metadata, statuses))
-        service = BackupService(ClusterAdmin(node.server), SimpleNamespace(always_enabled=False))
+        service = BackupService(ClusterAdmin(node), SimpleNamespace(always_enabled=False))
         return await METHODS[name](service, request)
-
-    def _resume(self, node: SimulatedNode, call: Coroutine[Step, Any, Any], done: Done, outcome: object) -> None:
-        """Runs an admin call until it waits again, as a task of asyncio would."""
-        resume = partial(self._resume, node, call, done)
-        try:
-            start = call.throw(outcome) if isinstance(outcome, RaftCacheError) else call.send(outcome)
-        except StopIteration as end:
-            done(end.value)
-        except RaftCacheError as error:
-            done(error)
-        else:
-            start(lambda outcome: self._world.after(0, partial(resume, outcome), node=node))
 
 
 class _MemoryCopy(BackupCopy):
@@ -164,11 +142,6 @@ class _MemoryCopy(BackupCopy):
 
     def close(self) -> None:
         pass
-
-
-@types.coroutine
-def _wait_for_callback(start: Step) -> Steps:
-    return (yield start)
 
 
 def _run_in_turn(tasks: Iterable[Callable[[], None]], *, threads: int) -> None:

@@ -1,13 +1,24 @@
 """The base class of workloads whose clients take one step after the other."""
 
-from collections.abc import Callable, Generator
+import types
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
+import hiredis
+
+from raftcache.errors import DeadlineExpired, RaftCacheError
+from raftcache.node.node import Node
+from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Put, WriteResult
 from tests.simulation.workloads.feature import Feature, Outcome
+from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.nodes import SimulatedNode
+from tests.simulation.world.redis import SimulatedSocket
+from tests.simulation.world.world import World
 
 Done = Callable[[Any], None]
 Step = Callable[[Done], None]
@@ -29,6 +40,11 @@ class WrittenKeys:
 
 class SequentialWorkload(Feature):
     """A workload whose clients are generators."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        for module in ("backup", "namespaces", "peer_client"):
+            world.cleanup.enter_context(patch(f"raftcache.node.admin.{module}.wait_for_callback", _wait_for_callback))
 
     def run(self, client: Steps, outcome: object = None) -> None:
         """Sends `outcome` to `client`, and runs its further steps until it ends or the clients have stopped."""
@@ -57,3 +73,46 @@ class SequentialWorkload(Feature):
         key = b"%b%d.%d" % (keys.prefix, self.random.randrange(100), len(keys.sent))
         keys.sent.add(key)
         self.ask(Put(key, b"v"), on_written)
+
+    def redis(self, database: int, command: bytes, user: str = "root") -> Steps:
+        """Sends a command to a random node, and returns its reply. An error or a lost connection gives an exception."""
+        node, reader, replies = (yield from self.member()), hiredis.Reader(), []
+
+        def send(done: Done) -> None:
+            def on_data(data: bytes) -> None:
+                reader.feed(data)
+                while (reply := reader.gets()) is not False:
+                    replies.append(reply)
+                if not data or len(replies) == 2:
+                    socket.hang_up(abruptly=True)
+                    done(replies[1] if data and replies[0] == b"OK" else ConnectionError())
+
+            socket = SimulatedSocket(node.redis, on_data, user)
+            socket.send(b"SELECT %d\r\n%b\r\n" % (database, command))
+
+        return (yield send)
+
+    def admin(self, call: Callable[[Node], Coroutine[Step, Any, Any]], done: Done, timeout_ms: int = 5_000) -> None:
+        """Makes one admin call at a random node. `done` gets the response or the error."""
+        world = self.world
+        world.after(timeout_ms * MS, partial(done, DeadlineExpired("no response")), kind=EventKind.CLIENT)
+        if members := [node for node in world.reachable() if node.engine is not None]:
+            node = self.random.choice(members)
+            world.after(0, lambda: self._resume(node, call(node.server), done, None), node=node)
+
+    def _resume(self, node: SimulatedNode, call: Coroutine[Step, Any, Any], done: Done, outcome: object) -> None:
+        """Runs an admin call until it waits again, as a task of asyncio would."""
+        resume = partial(self._resume, node, call, done)
+        try:
+            start = call.throw(outcome) if isinstance(outcome, RaftCacheError) else call.send(outcome)
+        except StopIteration as end:
+            done(end.value)
+        except RaftCacheError as error:
+            done(error)
+        else:
+            start(lambda outcome: self.world.after(0, partial(resume, outcome), node=node))
+
+
+@types.coroutine
+def _wait_for_callback(start: Step) -> Steps:
+    return (yield start)
