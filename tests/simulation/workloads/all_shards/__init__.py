@@ -4,5 +4,6 @@
 - `backups`: `raftcache backup save`.
 - `save_command`: runs that blocking command in simulated time.
 - `flushes`: FLUSHDB, through the Redis server.
+- `namespaces`: conversions, drops and restores of a database that is in use.
 - `ranges`: counts, listings and range deletes, through the gRPC service.
 """
