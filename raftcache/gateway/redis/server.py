@@ -67,7 +67,7 @@ class RedisServer:
         self.services: RedisServices = RedisServices(env, catalog)
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
-        self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, Tracker(self.services, self.table))
+        self.dispatcher: Dispatcher = Dispatcher(self.services, Tracker(self.services, self.table))
         self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)
         self._interpreter = LuaInterpreter(

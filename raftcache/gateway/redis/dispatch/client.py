@@ -76,6 +76,7 @@ class _SingleKeyRequest(SlotRequest):
             command.native_op,
             writes=command.writes,
         )
+        self.only_key = call.keys[0]
         self._client = client
         self._pending = pending
 

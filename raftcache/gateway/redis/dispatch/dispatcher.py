@@ -43,7 +43,7 @@ from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
-from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
+from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
     TOPIC,
@@ -61,7 +61,7 @@ from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slots_in
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in
 from raftcache.statemachine.operations import (
     DeleteKeys,
     Failure,
@@ -121,14 +121,13 @@ class Dispatcher:
     their deadline. Each write gets a sequence number in a session with its shard, so that it applies at most once.
     """
 
-    def __init__(self, services: RedisServices, table: CommandTable, tracker: Tracker) -> None:
+    def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         env = services.env
         self.tracker: Tracker = tracker
         self._tracking: dict[ClientState, TrackingClient] = tracker.clients
         """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
         self._env = env
         self._services = services
-        self._table = table
         self._gateway = env.gateway
         self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
@@ -229,7 +228,7 @@ class Dispatcher:
                     self._env.relay.require_cluster()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
-                _set_namespace(slot_request, namespace, self._table)
+                _set_namespace(slot_request, namespace)
                 slot_request.namespaces_epoch = namespaces_epoch
                 shard = slot_request.shard = self._owners[slot_request.routed_slot]
                 if shard < 0:
@@ -740,22 +739,19 @@ def _delete_replies(result: object) -> list[bytes]:
     return [b":1\r\n" if existed else b":0\r\n" for existed in result.previous.value]
 
 
-def _set_namespace(slot_request: SlotRequest, namespace: int, table: CommandTable) -> None:
+def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     """Addresses a request to the namespace with this number, which now stores its database.
 
     Raises: `Unavailable` if the request was made for the other kind of database, pinned or sharded, and is more than
-    one command on one slot. It might lack the atomicity that it was promised.
+    one command on one key. It might lack the atomicity that it was promised.
     """
     pinned = is_pinned(namespace)
     if pinned == (slot_request.slot == WHOLE_DATABASE):
         slot_request.routed_slot = pinned_slot(namespace) if pinned else slot_request.slot
+    elif slot_request.only_key is not None:
+        slot_request.routed_slot = slot_in(namespace, slot_request.only_key)
     else:
-        first = slot_request.commands[0]
-        is_simple = len(slot_request.commands) == 1 and not (slot_request.blocking or slot_request.packed_keys)
-        slots = set(slots_in(namespace, table.find(first).keys(first) if is_simple else []))
-        if len(slots) != 1:
-            raise Unavailable("the database was converted or created again as another kind", metadata=OTHER_KIND)
-        slot_request.routed_slot = slots.pop()
+        raise Unavailable("the database was converted or created again as another kind", metadata=OTHER_KIND)
     slot_request.namespace = namespace
 
 
