@@ -21,8 +21,6 @@ class DatabaseUse:
     is_read_only: bool = False
     """Whether writers must wait, as a conversion requires."""
     writes_in_flight: int = 0
-    needs_new_keys: bool = False
-    """Whether the keys in use can no longer be judged, because the outcome of a conversion is unknown."""
     guests: list[str] = field(default_factory=list)
     """The users who were given the right to read it. Only the last one still has it."""
 

@@ -38,7 +38,7 @@ HISTORIES = {
     "conversion loses the key": ("violation", [command("convert", 10), read(None, 20)]),
     "original is still served": ("violation", [command("convert", 10), op("write", 20, 2), read(1, 30)]),
     "unknown conversion leaves a late write behind": (
-        "ok",
+        "violation",
         [op("write", 6, 2, status="info"), command("convert", 12, "info"), read(2, 13), read(1, 30)],
     ),
     "unknown conversion excuses no later key": (

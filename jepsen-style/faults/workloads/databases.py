@@ -38,8 +38,6 @@ class Database(Workload):
 
     async def step(self, client: Client) -> None:
         use = self._context.database
-        if use.needs_new_keys:
-            use.needs_new_keys, self._active = False, []
         if self._context.cluster.has_access_control and client.random.random() < GUEST_SHARE:
             await self._read_as(client, client.random.choice(["", *use.guests[-2:]]))
         elif use.is_read_only or client.random.random() < 0.6:

@@ -2,15 +2,14 @@
 
 - A `flush` or `drop` deletes each key at some moment while it runs.
 - A `backup` reads each key at some moment while it is saved. Its result is what a restore has brought back.
-- A `convert` changes nothing. One with an unknown outcome may have left a late write behind in the original, so the keys
-  that were in use until its end are judged only until its start.
+- A `convert` changes nothing, whatever its outcome.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from faults.checkers.linearizability.calls import NEVER, by_key
+from faults.checkers.linearizability.calls import by_key
 from faults.checkers.linearizability.objects import check_register
 from faults.checkers.verdict import Verdict
 from faults.history import Op
@@ -21,12 +20,9 @@ COMMANDS = ("flush", "drop", "backup", "convert")
 def check_database(history: Sequence[Op]) -> Verdict:
     """Checks that each key is a linearizable register, across flushes, drops, conversions and backups."""
     commands = [op for op in history if op.op in COMMANDS]
-    unfinished = [op for op in commands if op.op == "convert" and op.status == "info"]
     parts: list[Op] = []
     for key, ops in by_key(op for op in history if op.op in ("read", "write")).items():
-        first_ns = min(op.start_ns for op in ops)
-        until_ns = min((op.start_ns for op in unfinished if first_ns < (op.end_ns or NEVER)), default=NEVER)
-        parts += [op for op in (*ops, *_on_key(key, commands)) if op.op == "write" or op.end < until_ns]
+        parts += [*ops, *_on_key(key, commands)]
     return replace(check_register(sorted(parts, key=lambda op: op.start_ns)), checker="database")
 
 

@@ -73,8 +73,7 @@ async def convert(context: NemesisContext, nodes: Sequence[Node]) -> None:
         if error := await _run(context, nodes, "namespace", "convert", NAMESPACE, kind):
             # Without the copy, a request that is still on its way cannot complete the conversion.
             await _discard(context, nodes, f"{NAMESPACE}.converting")
-            use.needs_new_keys = "is not converted" not in error
-            _record(context, "convert", start_ns, "info" if use.needs_new_keys else "fail", said=error)
+            _record(context, "convert", start_ns, "info", said=error)
         else:
             _record(context, "convert", start_ns, "ok", said=kind)
             context.counts["conversions"] += 1
