@@ -51,6 +51,7 @@ from raftcache.errors import IdentityMismatch as IdentityMismatch
 from raftcache.errors import InvalidRequest as InvalidRequest
 from raftcache.errors import KeyTooLong as KeyTooLong
 from raftcache.errors import LeaseExpired as LeaseExpired
+from raftcache.errors import NamespaceChanged as NamespaceChanged
 from raftcache.errors import NamespaceNotFound as NamespaceNotFound
 from raftcache.errors import NotLeader as NotLeader
 from raftcache.errors import Overloaded as Overloaded

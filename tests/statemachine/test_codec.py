@@ -191,7 +191,7 @@ def test_every_cut_of_a_batch_is_refused() -> None:
 
 def test_newer_versions_are_refused_with_both_versions() -> None:
     """What a newer release wrote is UnsupportedVersion, which says what was found and what is known."""
-    batch = bytes([4]) + encode_batch([], proposed_ms=0)[1:]
+    batch = bytes([5]) + encode_batch([], proposed_ms=0)[1:]
     operation = bytes([3]) + encode_operation(Put(b"k", b""))[1:]
     result = bytes([4]) + encode_result(Failure("X", ""))[1:]
     for decode, data, found in (

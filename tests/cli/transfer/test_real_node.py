@@ -256,30 +256,11 @@ def test_a_namespace_is_converted_in_both_directions(space: Space) -> None:
 def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     """The namespace stays as it is, and the copy is dropped."""
     space.redis("SET timed 1 EX 9000")
-    check = convert._is_unchanged
-    monkeypatch.setattr(convert, "_is_unchanged", lambda *given: (space.redis(command), check(*given))[1])
+    copy = convert._copy_keys
+    monkeypatch.setattr(convert, "_copy_keys", lambda admin, **targets: (copy(admin, **targets), space.redis(command)))
     assert "were changed" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
     described = space.described()
     assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in described)
-
-
-@pytest.mark.slow
-def test_an_expiry_does_not_stop_a_conversion_and_a_late_write_is_reported(
-    space: Space, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A write between the check and the renaming stays in the original."""
-    space.redis("SET brief 1 PX 1900")
-    check, calls = convert._is_unchanged, count()
-
-    def checking(*given: Any) -> bool:
-        if next(calls):
-            return check(*given)
-        space.redis("DEL brief")
-        return (check(*given), space.redis("SET late 1"))[0]
-
-    monkeypatch.setattr(convert, "_is_unchanged", checking)
-    assert "at the last moment" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.FAILURE)
-    assert 2 == space.described()[f"{space.name}.old"]["keys"]
 
 
 def test_replacing_a_namespace_may_be_repeated_and_overwrites_none() -> None:

@@ -20,6 +20,7 @@ from raftcache.errors import (
     IdentityMismatch,
     InvalidRequest,
     KeyTooLong,
+    NamespaceChanged,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
@@ -599,13 +600,13 @@ def test_a_condition_that_does_not_hold_shows_what_is_stored() -> None:
 @pytest.mark.parametrize("unknown", [False, True])
 @pytest.mark.parametrize("stamped", [False, True])
 def test_no_decision_repeats_a_lost_write_without_its_stamp(stamped: bool, unknown: bool) -> None:
-    """For every error, a write with an unknown outcome keeps its stamp, unless WRONG_SHARD has settled it."""
+    """For every error, a write with an unknown outcome keeps its stamp, unless its session's shard has settled it."""
     for definite in (False, True):
         for again in (False, True):
             for cls in error_classes().values():
                 failure = CallFailure(cls("x"), definite=definite, retryable=again)
                 decision = decide_retry(failure, writes=True, stamped=stamped, unknown=unknown)
-                lost_now = (unknown and cls is not WrongShard) or not definite
+                lost_now = (unknown and cls not in (WrongShard, NamespaceChanged)) or not definite
                 if lost_now:
                     allowed = {RetryDecision.RETRY, RetryDecision.AMBIGUOUS, RetryDecision.REFUSED}
                     assert decision in allowed, (cls, definite, again)
