@@ -77,3 +77,18 @@ def test_a_command_that_has_arrived_during_a_pause_waits_for_the_missed_revocati
     servers.auth.set_roles("ada", prefix_role(b"other:"))
     servers.authorizer.hold_from(0)
     assert str(wire.replies(1)[0]).startswith("NOPERM")
+
+
+def test_a_waiting_command_outlasts_a_table_that_has_expired() -> None:
+    """Its user has lost no right, so it must not get NOPERM, which clients never retry."""
+    servers = SecuredServers(3)
+    wire, node = servers.signed_in("root"), next(each for each in servers.nodes if not each.leads())
+    servers.nodes.isolate(node)
+    wire.send("GETRANGE k 0 1")
+    servers.tick()
+    servers.authorizer.set_table(servers.authorizer.table, TableState.EXPIRED)
+    for _ in range(40):
+        servers.tick()
+    servers.authorizer.set_table(servers.authorizer.table)
+    servers.nodes.heal()
+    assert [b""] == wire.replies(1)

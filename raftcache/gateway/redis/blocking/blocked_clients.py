@@ -160,14 +160,12 @@ class _Blocked(BlockingCommand):
         """Ends the command with NOPERM if the client has lost a right that it needs. While this node cannot rely on its
         copy of the rights, the client keeps waiting.
         """
-        access = self.client.access
-        if access.is_current() and access.signed_in and not access.usable:
-            return
         try:
             self.client.check_rights_again([self.arguments])
         except PermissionDenied as refusal:
-            if access.usable or not access.signed_in:
-                self.end(refusal)
+            self.end(refusal)
+        except Unavailable:
+            pass
 
     def on_reply(self, reply: bytes, wait_hint: list[bytes] | None) -> None:
         """Handles the leader's encoded `reply` to one run of the blocking command. Nil lets the client wait, unless the

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftcache.errors import InvalidRequest, PermissionDenied
+from raftcache.errors import InvalidRequest, PermissionDenied, Unavailable
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.execution.command_table import (
@@ -45,6 +45,7 @@ from raftcache.gateway.redis.protocol.replies import (
     EncodedReply,
     array,
     encode,
+    error_text,
     refusal,
 )
 from raftcache.gateway.redis.state.multi import MultiState, divides_exec, execabort_error
@@ -139,7 +140,7 @@ class _RunningExec:
         return None
 
     def _maybe_refuse(self, position: int) -> bool:
-        """Stores NOPERM as the reply of the queued command at `position` if the client's user may not run it in the
+        """Stores an error as the reply of the queued command at `position` if the client's user may not run it in the
         database that is selected now. Returns whether it did.
         """
         client = self._client
@@ -147,6 +148,9 @@ class _RunningExec:
             client.access.require_again(self._calls[position], client.namespace)
         except PermissionDenied as error:
             self._store_reply(position, encode(CommandError(f"{_RIGHTS_CHANGED}{error.message}"), 2), wrote=False)
+            return True
+        except Unavailable as outage:
+            self._store_reply(position, encode(CommandError(error_text(outage)), 2), wrote=False)
             return True
         return False
 

@@ -255,6 +255,8 @@ class ClientAccess:
     def require_again(self, call: CommandCall, namespace: str) -> None:
         """Does what `require` does for a command that was admitted earlier, by the rights that the client has now. While
         its password is being checked, because access control was just switched on, it keeps those that it had.
+
+        Raises: `PermissionDenied`; `Unavailable` if this node's copy of the rights may be out of date.
         """
         if not self.is_current():
             if self._authorizer.is_ready(self._connection.login):
@@ -262,6 +264,8 @@ class ClientAccess:
                 self._load_permissions()
             else:
                 self.refresh()
+        if self.signed_in and not self.usable:
+            raise Unavailable("the catalog (shard 0) has not confirmed this node's users and roles: use another node")
         self.require(call, namespace)
 
     def _require_keys(self, call: CommandCall, namespace: str) -> None:
