@@ -120,7 +120,9 @@ def test_follower_that_answers_only_heartbeats_stops_counting() -> None:
     """A burst of writes that a follower has missed changes nothing at first, but it does if the lag lasts."""
     nodes = led_by_first()
     network, send = nodes[1].network, nodes[1].network.send
-    network.send = lambda to, shard, message: (to, type(message)) == (3, AppendEntries) or send(to, shard, message)
+    network.send = lambda to, shard, message: (
+        None if (to, type(message)) == (3, AppendEntries) else send(to, shard, message)
+    )
     nodes.put(nodes[1], b"k")
     nodes.tick(2 * nodes.settings.election_timeout_ticks)
     assert status(nodes).healthy

@@ -253,18 +253,17 @@ def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
 
 @pytest.mark.slow
 def test_a_silent_shard_holds_up_no_other() -> None:
-    """A shard that sends no usage report delays no other, gets its share later, and is not polled when there are no
+    """A shard that sends no usage report delays no other, takes its share itself, and is not polled when there are no
     limits.
     """
     cluster = Cluster(keys_max=30)
     nodes = cluster.nodes
     nodes.make_leader(cluster.node, CATALOG)
     nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
-    assert "do not know it yet" in cluster.admin("change", NamespaceChange(keys_max=0))
+    assert "namespace ours is changed" == cluster.admin("change", NamespaceChange(keys_max=0))
     nodes.lose_answers = lambda call: False
-    assert any(share.keys_max > 30 for share in cluster.info().shares)
-    nodes.tick(30)
     assert all(share.keys_max > 30 for share in cluster.info().shares)
+    nodes.tick(30)
     nodes.hold_calls = lambda call: call.kind == NAMESPACE_USAGE.number
     nodes.tick(20)
     assert [] == nodes.held

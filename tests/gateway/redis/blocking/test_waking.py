@@ -126,6 +126,7 @@ def test_a_write_before_the_leader_knows_the_waiter_is_not_missed() -> None:
 def test_idle_waiters_hold_nothing_and_send_next_to_nothing(count: int) -> None:
     """They cost a few requests a second together, no log entry, no turn, and no sequence number of a session."""
     servers = RedisServers()
+    pass_ticks(servers, 5)  # The quota allocator confirms the new database by a log entry.
     waiters = [block(servers.connect(), "BLPOP q 0") for _ in range(count)]
     node = next(each for each in servers.nodes if not each.leads())
     server, requests = servers.by_node[node], []

@@ -104,6 +104,8 @@ def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     servers = RedisServers(shards=3, settings=RedisSettings())
     assert len({servers.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
     servers.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
+    for node in servers.nodes:
+        node.engine.namespace_sync._update_leaders = lambda replicas: None
     assert servers.connect().call("FLUSHDB").startswith("UNCERTAIN")
 
 

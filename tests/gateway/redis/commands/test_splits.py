@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftcache.catalog.jobs import JobState
 from raftcache.controller.quota_allocator import QuotaAllocator
-from raftcache.ids import ShardId
+from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.tables.namespaces import QuotaAllocation
 from tests.framework.gateway.blocked_clients import pass_ticks
 from tests.framework.gateway.redis_servers import BOTH_KINDS, Wire, opened, script
 from tests.framework.gateway.split_servers import SplitServers
@@ -52,30 +52,32 @@ def test_listings_that_meet_a_closed_shard_go_to_its_children(kind: str) -> None
 
 @pytest.mark.slow
 @BOTH_KINDS
-def test_a_flush_waits_for_the_children_of_a_shard_that_closed_without_it(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It waits for the child that has the old keys, even if a pinned database's new slot is in the other one."""
+def test_a_split_waits_for_an_earlier_flush(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise one child could serve a pinned database's old slot while the other serves its new one."""
     servers, wire = filled(kind)
-    unreached, send = {SHARD, LOWER, UPPER}, QuotaAllocator._send
-
-    def send_unless_unreached(allocator: QuotaAllocator, shard: ShardId, allocation: QuotaAllocation) -> None:
-        if shard not in unreached:
-            send(allocator, shard, allocation)
-
-    monkeypatch.setattr(QuotaAllocator, "_send", send_unless_unreached)
-    old = slot_of_database(servers, 0)
+    monkeypatch.setattr(QuotaAllocator, "_send", lambda *_: None)
+    monkeypatch.setattr(NamespaceSync, "_update_leaders", lambda *_: None)
     wire.received.clear()
     wire.send("FLUSHDB")
     servers.nodes.run()
-    new = slot_of_database(servers, 0)
-    servers.nodes.split(SHARD, max(old, new) if kind == "pinned" else MIDDLE)
-    unreached = {servers.nodes[1].engine.owner(old)}
-    pass_ticks(servers, 15)
-    assert not wire.received
-    unreached = set()
-    assert [b"OK"] == wire.replies(1)
+    job = servers.nodes.begin_split()
+    pass_ticks(servers, 30)
+    assert (b"", True) == (wire.received, servers.nodes.machine(SHARD).is_open)
+    monkeypatch.undo()
+    assert ([b"OK"], JobState.DONE) == (wire.replies(1), servers.nodes.end_of(job).state)
     assert [0, None] == wire.pipeline("DBSIZE", "GET key1")
+
+
+def test_a_flush_during_a_split_keeps_a_pinned_database_in_its_child() -> None:
+    """So one log entry both ends the old number and begins the new one."""
+    servers, wire = filled("pinned")
+    servers.nodes.begin_split()
+    servers.until(lambda: LOWER in servers.nodes[1].engine.metadata.shards)
+    is_lower = slot_of_database(servers, 0) < MIDDLE
+    for _ in range(3):
+        assert b"OK" == wire.call("FLUSHDB")
+        assert is_lower == (slot_of_database(servers, 0) < MIDDLE)
+    assert servers.nodes.machine(SHARD).is_open
 
 
 @pytest.mark.slow
