@@ -926,8 +926,8 @@ def _conversions_and_backups(plan: Plan, script: _Script) -> Plan:
 def _broken_link(plan: Plan, script: _Script) -> Plan:
     """A database is flushed while one link stays broken."""
     node, to = script.draw.sample([1, 2, 3], 2)
-    script.faults.append(Fault(1_500, "cut", node, to=to))
-    return replace(plan, features=("namespace",), shards=3, clients=0, safety_ms=12_000, must_serve=True)
+    script.faults.append(Fault(1_000, "cut", node, to=to))
+    return replace(plan, features=("namespace",), shards=3, clients=0, safety_ms=7_900, must_serve=True)
 
 
 def _many_splits(plan: Plan, script: _Script) -> Plan:

@@ -40,7 +40,8 @@ COPY, OLD, RESTORING = f"{NAME}.converting", f"{NAME}.old", f"{RESTORED}.restori
 SECRET = b"secret"
 """A key that is written only to `OLD`, in which the user has no right."""
 KEYS_MAX = 60
-OUTAGE_NS_MAX = 6_000 * MS
+OUTAGE_NS_MAX = 3_500 * MS
+"""How soon after FLUSHDB has ended the database must serve. A leader pulls the cluster metadata every 2 s."""
 
 
 @dataclass(slots=True)
