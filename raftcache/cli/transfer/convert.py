@@ -42,8 +42,8 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
         admin.create_namespace(copy, admin_pb2.NamespaceSettings(kind=kind))
         try:
             _copy_keys(admin, source=replace(target, namespace=name), copy=replace(target, namespace=copy))
-            listing = admin_pb2.ListNamespacesRequest(name=copy)
-            (filled,) = admin.query("ListNamespaces", listing, admin_pb2.ListNamespacesResponse).namespaces
+            admin.restart_deadline()
+            (filled,) = admin.namespaces(copy)
             request = admin_pb2.ReplaceNamespaceRequest(
                 name=name,
                 replacement=copy,
