@@ -124,7 +124,7 @@ class Authorizer:
         """The monotonic time from which requests wait for the next call of `hold_from`, or 0 for never."""
         self._holding = False
         self._held: deque[tuple[Login, Callable[[], None]]] = deque()
-        """The arguments of the calls of `when_ready` that wait for it."""
+        """The login and the callback of each call of `when_ready` that waits until the hold ends."""
         self._anonymous = _unrestricted("", NO_USER)
         self._node_admin = _unrestricted(NODE_ADMIN_NAME, NODE_ADMIN)
 

@@ -446,7 +446,7 @@ class ConnectionScheduler:
         self._anonymous.defer(partial(self._serve_anonymous, connection), host_of(connection.address))
 
     def _serve_anonymous(self, connection: RedisConnection) -> None:
-        """Gives a connection that has not signed in its turn."""
+        """Gives a turn to a connection that has not signed in."""
         self.budget.restart()
         self._serve(connection, self.env.gateway.clock.monotonic_ns())
 

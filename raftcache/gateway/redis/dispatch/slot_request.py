@@ -127,7 +127,7 @@ class SlotRequest:
         self.begun_ns = 0
         self.namespace = 0
         self.namespaces_epoch = 0
-        """The epoch of the list in which `namespace` was looked up. A write in doubt keeps both."""
+        """The epoch of the list of namespaces in which `namespace` was looked up. A write in doubt keeps both."""
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
         self.shard = ShardId(-1)

@@ -35,7 +35,7 @@ class LeaderCall:
     slot: Slot
     namespace: int
     namespaces_epoch: int
-    """The epoch of the list in which the sender has looked up `namespace`."""
+    """The epoch of the list of namespaces in which the sender has looked up `namespace`."""
     protocol: int
     """The RESP version in which the replies are to be encoded."""
     deadline_ns: int
