@@ -25,12 +25,13 @@ from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.rpc.endpoint import ignore_response
-from raftcache.shard.rpc.messages import ADOPT_NAMESPACES, AdoptionRequest
+from raftcache.shard.rpc.messages import ADOPT_NAMESPACES, AdoptingShards, SuspendedPart
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.operations import SetNamespaces, WriteResult
-from raftcache.statemachine.tables.namespaces import Namespace, NamespaceStats, QuotaAllocation, QuotaShare
+from raftcache.statemachine.tables.leases import locked_for_ms
+from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 
 ADOPTION_TIMEOUT_NS: Final = 4_000 * MS
 """How long an admin call waits for the shards. It outlasts an election, or a delegation of the client cache."""
@@ -40,22 +41,21 @@ ALLOCATOR_TIMEOUT_NS: Final = 2_000 * MS
 PROPOSALS_MAX: Final = 128
 """The most lists that this node has in flight, which bounds the work of one turn."""
 
-ChangesByShard = dict[ShardId, int]
-OnAdopted = Callable[[int | RaftCacheError], None]
+OnAdopted = Callable[[list[SuspendedPart] | RaftCacheError], None]
 
 
 @dataclass(slots=True, eq=False)
 class _AdoptionWait:
     """One call of `NamespaceSync.await_adoption` in progress."""
 
-    request: AdoptionRequest
+    epoch: int
     numbers: list[int]
     deadline_ns: int
     done: OnAdopted
     awaited_nodes: set[NodeId]
     """The nodes that should have the list too, and have neither confirmed that nor failed to respond."""
     in_flight: set[NodeId] = field(default_factory=set)
-    confirmed: ChangesByShard = field(default_factory=dict)
+    confirmed: AdoptingShards = field(default_factory=dict)
 
 
 class NamespaceSync:
@@ -79,7 +79,7 @@ class NamespaceSync:
         self._behind_since_ns: dict[Replica, int] = {}
         """The leaders whose shard has an older list than this node."""
         self._proposing: set[Replica] = set()
-        self._unanswered: list[tuple[AdoptionRequest, Callable[[ChangesByShard | None], None]]] = []
+        self._unanswered: list[tuple[int, Callable[[AdoptingShards | None], None]]] = []
         self._waits: list[_AdoptionWait] = []
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
 
@@ -120,7 +120,7 @@ class NamespaceSync:
                 self._proposing.add(replica)
                 operation = SetNamespaces(_next_allocation(listed, machine))
                 self._proposals.propose(replica.shard, operation, partial(self._on_proposed, replica))
-        if not self._behind_since_ns and all(request.epoch <= listed.epoch for request, _ in self._unanswered):
+        if not self._behind_since_ns and all(epoch <= listed.epoch for epoch, _ in self._unanswered):
             self._respond()
 
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
@@ -129,12 +129,10 @@ class NamespaceSync:
         if isinstance(outcome, WriteResult) and not self._proposing:
             self._update_leaders([])
 
-    def on_request(
-        self, sender: NodeId, request: AdoptionRequest, respond: Callable[[ChangesByShard | None], None]
-    ) -> None:
+    def on_request(self, sender: NodeId, epoch: int, respond: Callable[[AdoptingShards | None], None]) -> None:
         """Serves `ADOPT_NAMESPACES`. It responds when this node's leaders have the list, or else at the next tick."""
-        self._unanswered.append((request, respond))
-        if self._registry.metadata.namespaces.epoch < request.epoch:
+        self._unanswered.append((epoch, respond))
+        if self._registry.metadata.namespaces.epoch < epoch:
             self._metadata.pull_from(sender)
         else:
             self._update_leaders([])
@@ -142,13 +140,15 @@ class NamespaceSync:
     def _respond(self) -> None:
         """Responds to all waiting requests with what this node's replicas have applied by now."""
         unanswered, self._unanswered = self._unanswered, []
-        for request, respond in unanswered:
-            changes = {
-                machine.shard: machine.namespaces.stats.get(request.namespace, NamespaceStats()).changes
+        listed = self._registry.metadata.namespaces
+        for epoch, respond in unanswered:
+            suspended = sorted([number for number, _ in listed.suspensions()])
+            shards = {
+                machine.shard: _suspended_parts(machine, suspended)
                 for machine in map(self._serving_state, self._registry.replicas.values())
-                if machine is not None and machine.namespaces.allocation.epoch >= request.epoch
+                if machine is not None and machine.namespaces.allocation.epoch >= epoch
             }
-            respond(changes if self._registry.metadata.namespaces.epoch >= request.epoch else None)
+            respond(shards if listed.epoch >= epoch else None)
 
     def _serving_state(self, replica: Replica) -> StateMachine | None:
         """Returns the replica's state machine if it runs and serves slots."""
@@ -178,21 +178,21 @@ class NamespaceSync:
         """Waits until the shards of the namespaces `numbers` have the list of `epoch` or a later one. With `by_nodes`,
         it also waits for the nodes that respond.
 
-        `done` gets the sum of `NamespaceStats.changes` of the first namespace, or `Unavailable` at the deadline.
+        `done` gets the state of the suspended namespaces in those shards, or `Unavailable` at the deadline.
         """
         nodes = set(self._registry.metadata.nodes if by_nodes else ())
-        wait = _AdoptionWait(AdoptionRequest(epoch, numbers[0] if numbers else 0), numbers, deadline_ns, done, nodes)
+        wait = _AdoptionWait(epoch, numbers, deadline_ns, done, nodes)
         self._waits.append(wait)
         self._ask_nodes(wait)
 
     def _ask_nodes(self, wait: _AdoptionWait) -> None:
-        """Sends the wait's request to each node that owes no response."""
+        """Sends `ADOPT_NAMESPACES` to each node that owes no response."""
         for node in sorted(self._registry.metadata.nodes.keys() - wait.in_flight):
             wait.in_flight.add(node)
-            self._env.rpc.call(node, ADOPT_NAMESPACES, wait.request, partial(self._on_response, wait, node))
+            self._env.rpc.call(node, ADOPT_NAMESPACES, wait.epoch, partial(self._on_response, wait, node))
         self._maybe_finish(wait)
 
-    def _on_response(self, wait: _AdoptionWait, node: NodeId, response: ChangesByShard | RaftCacheError | None) -> None:
+    def _on_response(self, wait: _AdoptionWait, node: NodeId, response: AdoptingShards | RaftCacheError | None) -> None:
         """Notes the shards that `node` has confirmed."""
         wait.in_flight.discard(node)
         if response is not None:
@@ -205,14 +205,25 @@ class NamespaceSync:
         """Ends the wait if it is complete or overdue. The children of a split must confirm the list themselves."""
         if wait not in self._waits:
             return
-        missing = {shard for number in wait.numbers for shard in self.shards_of(number)} - wait.confirmed.keys()
+        shards = {shard for number in wait.numbers for shard in self.shards_of(number)}
+        missing = shards - wait.confirmed.keys()
         if (missing or wait.awaited_nodes) and self._env.clock.monotonic_ns() < wait.deadline_ns:
             return
         self._waits.remove(wait)
         if missing:
             wait.done(Unavailable(f"shard {min(missing)} does not respond (see `raftcache status`)"))
         else:
-            wait.done(sum([wait.confirmed[shard] for number in wait.numbers[:1] for shard in self.shards_of(number)]))
+            wait.done([part for shard in sorted(shards) for part in wait.confirmed[shard]])
+
+
+def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:
+    """Returns the shard's state of those of the suspended namespaces `numbers` that it knows."""
+    stats = machine.namespaces.stats
+    return [
+        SuspendedPart(each, stats[each].changes, locked_for_ms(machine.table, each))
+        for each in numbers
+        if each in stats
+    ]
 
 
 def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:

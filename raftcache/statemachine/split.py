@@ -88,11 +88,8 @@ def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]
     totals = []
     for share in namespaces.allocation.shares:
         used, stats = namespaces.usage(share.namespace.number), namespaces.stats[share.namespace.number]
-        totals.append(
-            NamespaceTotals(
-                used.record_bytes, used.keys, stats.evictions, stats.expirations, stats.creations, stats.changes
-            )
-        )
+        counters = (stats.evictions, stats.expirations, stats.creations, stats.changes, stats.locked_until_ms)
+        totals.append(NamespaceTotals(used.record_bytes, used.keys, *counters))
     ((lo, hi),) = ownership.ranges
     clock_ms = max(now_ms, parent.clock_ms)
     return {

@@ -10,8 +10,9 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import NamespaceChanged, PreconditionFailed, Unavailable
 from raftcache.ids import ShardId
 from raftcache.shard.request import Request
+from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, RevokeLease, WriteResult
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.cluster import CATALOG, InProcessNode, PendingRequest, administer
 
@@ -39,6 +40,12 @@ class Scene:
 
     def versions(self) -> dict[str, str]:
         return {each.namespace.name: each.version for each in self.admin("describe", "")}
+
+    def run(self, operation: Operation) -> Any:
+        asked = PendingRequest(request := Request(None, operation, operation.check(KvLimits()), 1 << 60))
+        self.leader.engine.submit([request], asked)
+        self.nodes.tick(2)
+        return asked.result
 
     def old_keys(self) -> object:
         return self.servers.connect(self.leader).pipeline("SELECT 2", "KEYS *")[1]
@@ -95,6 +102,26 @@ def test_a_conversion_is_refused_after_any_change_but_an_expiry() -> None:
     versions = scene.versions()
     scene.servers.until(lambda: scene.admin("describe", NAME)[0].expirations == 1)
     scene.convert(versions)
+    assert b"new" == scene.wire.call("GET price")
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> None:
+    """The copy has no locks, and would give them to somebody else. Locks of other namespaces do not count."""
+    scene = Scene()
+    number = scene.leader.engine.metadata.namespaces.named(NAME).number
+    lease = scene.run(Lock(b"job", 2_000, namespace=number)).claim
+    for _ in range(3):
+        with pytest.raises(PreconditionFailed, match="second holder"):
+            scene.convert(scene.versions())
+        scene.nodes.tick(10)
+        assert lease == scene.run(KeepAlive(lease)).lease
+    if is_released:
+        scene.run(RevokeLease(lease))
+    else:
+        scene.run(Lock(b"job", 60_000))
+        scene.nodes.tick(25)
+    scene.convert(scene.versions())
     assert b"new" == scene.wire.call("GET price")
 
 

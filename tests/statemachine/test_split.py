@@ -45,8 +45,10 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.split import open_commands
+from raftcache.statemachine.tables.leases import locked_for_ms
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
+from tests.framework.fakes.records import MemoryRecords
 from tests.framework.properties import scaled
 from tests.framework.statemachine.collections import StoredCollection, check_pages
 from tests.framework.statemachine.leases import LeasingShard, guard, reason_of
@@ -229,6 +231,19 @@ def test_counters_are_neither_lost_nor_doubled() -> None:
     stats = [child.machine.namespaces.stats[OURS] for child in split(parent)]
     assert (1, 1) == (sum(each.evictions for each in stats), sum(each.expirations for each in stats))
     assert [creations] * 2 == [each.creations for each in stats]
+
+
+def test_a_held_lock_is_known_after_a_split_and_a_restart() -> None:
+    """Otherwise its namespace could be converted."""
+    parent = LeasingShard()
+    parent.allot(limited())
+    parent.one(Lock(HIGH, 60_000, namespace=OURS))
+    tables = [child.machine.table for child in split(parent)]
+    for table in tables:
+        table.namespaces.store(records := MemoryRecords())
+        table.namespaces.stats.clear()
+        table.namespaces.load(records)
+    assert [0, 60_000] == [locked_for_ms(table, OURS) for table in tables]
 
 
 def test_keys_of_a_dropped_namespace_stay_hidden() -> None:

@@ -2882,7 +2882,9 @@ class ReplaceNamespaceRequest(_message.Message):
     old_name: _builtins.str
     """An unused name for the replaced namespace."""
     if_version: _builtins.str
-    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`."""
+    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`, and
+    none of its locks is held.
+    """
     if_replacement_version: _builtins.str
     """The same for `replacement`. So a delayed call cannot put the unfinished copy of a later attempt in place."""
     def __init__(

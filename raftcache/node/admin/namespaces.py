@@ -25,7 +25,7 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_LOOKUPS, NAMESPACE_USAGE
+from raftcache.shard.rpc.messages import NAMESPACE_LOOKUPS, NAMESPACE_USAGE, SuspendedPart
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
@@ -129,7 +129,7 @@ class NamespaceAdmin:
         the nodes and shards know that, and returns a message for the operator.
 
         Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if
-        one of the two lacks the `NamespaceInfo.version` that `if_versions` gives for its name;
+        a namespace that `if_versions` names has another `NamespaceInfo.version`, or locks that are held;
         `Unavailable` if a shard has no leader.
         """
         listed = await self._update_names(
@@ -157,11 +157,10 @@ class NamespaceAdmin:
             return new
 
         try:
+            parts = await self._await_adoption(suspended, losing, by_nodes=False)
             for each in losing:
-                version = _version(each, await self._await_adoption(suspended, [each], by_nodes=False))
-                if if_versions and if_versions.get(each.name, version) != version:
-                    advice = "stop the clients that write to it, and try again"
-                    raise PreconditionFailed(f"keys of {each.name} were changed while they were copied: {advice}")
+                if if_versions and each.name in if_versions:
+                    _check_unused(each, if_versions[each.name], parts)
             return await self._update(change_if_suspended)
         except RaftCacheError:
             with suppress(RaftCacheError):
@@ -193,14 +192,16 @@ class NamespaceAdmin:
         """Applies `change` to the list of namespaces in the replicated cluster metadata, and returns the new list."""
         return (await self._peers.update_metadata(lambda old: old.with_namespaces(change(old.namespaces)))).namespaces
 
-    async def _await_adoption(self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool) -> int:
+    async def _await_adoption(
+        self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool
+    ) -> list[SuspendedPart]:
         """Awaits `NamespaceSync.await_adoption`. Raises: `Unavailable` after `ADOPTION_TIMEOUT_NS`."""
         sync, numbers = self._node.require_engine().namespace_sync, [each.number for each in namespaces]
         deadline_ns = self._node.clock.monotonic_ns() + ADOPTION_TIMEOUT_NS
-        changes: int = await wait_for_callback(
+        parts: list[SuspendedPart] = await wait_for_callback(
             partial(sync.await_adoption, listed.epoch, numbers, deadline_ns, by_nodes=by_nodes)
         )
-        return changes
+        return parts
 
     async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
         """Waits until the responding nodes, and the shards of the namespace `name` if it exists, have the list `listed`.
@@ -270,6 +271,17 @@ class NamespaceAdmin:
 def _version(namespace: Namespace, changes: int) -> str:
     """Returns the `NamespaceInfo.version` of a namespace whose shards have counted this many changes of its keys."""
     return f"{namespace.number}.{changes}"
+
+
+def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]) -> None:
+    """Raises `PreconditionFailed` if a suspended namespace has what a copy of `version` lacks: changes, or locks."""
+    own = [part for part in parts if part.namespace == namespace.number]
+    if version != _version(namespace, sum([part.changes for part in own])):
+        advice = "stop the clients that write to it, and try again"
+        raise PreconditionFailed(f"keys of {namespace.name} were changed while they were copied: {advice}")
+    if locked_ms := max([part.locked_for_ms for part in own], default=0):
+        advice = f"stop the clients that use them, and try again after {locked_ms // 1000 + 1} s"
+        raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
 
 
 def _idle_policy_note(namespace: Namespace) -> str:

@@ -187,16 +187,21 @@ class NodeNamespaceUsage(Struct):
     replicas: list[EncodedReplicaUsage]
 
 
-class AdoptionRequest(Struct):
-    """Asks which shards have adopted the list of namespaces of `epoch`, and how often `namespace` was changed there."""
+class SuspendedPart(Struct):
+    """The state in which a namespace was suspended in one shard."""
 
-    epoch: int
     namespace: int
+    changes: int
+    """Its `NamespaceStats.changes`."""
+    locked_for_ms: int
+    """How long its locks may still be held, or 0 if none is."""
 
 
-ADOPT_NAMESPACES: Final = Rpc(110, AdoptionRequest, dict[ShardId, int] | None, timeout_ms=1000)
-"""Makes the receiver fetch the list from the sender, and propose it to the shards that it leads. Returns
-`NamespaceStats.changes` for each of its replicas that has applied the list, or None if the node itself still lacks it.
+AdoptingShards = dict[ShardId, list[SuspendedPart]]
+
+ADOPT_NAMESPACES: Final = Rpc(110, int, AdoptingShards | None, timeout_ms=1000)
+"""Makes the receiver fetch the list of namespaces of this epoch from the sender, and propose it to the shards that it
+leads. Returns its replicas that have applied the list, or None if the node itself still lacks it.
 """
 NAMESPACE_USAGE: Final = Rpc(14, bool, NodeNamespaceUsage, timeout_ms=1500)
 """Returns the namespace usage of the receiver's replicas. If the request is True, only leaders are included."""

@@ -27,7 +27,7 @@ from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Requester
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.model.ttl import TTL_MS_MAX, Lifetime
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations.fields import (
     EXTENDED,
     KEY,
@@ -177,7 +177,7 @@ class KeepAlive(_LeaseIdOperation):
             terms.owner = self.requester.user
             leases.restart(table, self.lease, terms)
         else:
-            table.set_lifetime(key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
+            table.set_lifetime(key_of(self.lease), LEASES, leases.begin_lifetime(table, terms))
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
 
     @staticmethod

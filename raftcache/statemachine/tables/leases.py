@@ -28,6 +28,7 @@ from raftcache.statemachine.model.lease_records import (
     LEASE_KEY_BYTES_MAX,
     LEASE_KEYS_MAX,
     LEASES,
+    LOCKS,
     LeasedKey,
     LeaseTerms,
     fence_key,
@@ -88,7 +89,15 @@ def grant(table: KeyTable, terms: LeaseTerms) -> int:
 
 def restart(table: KeyTable, lease: int, terms: LeaseTerms) -> None:
     """Stores `terms` as the parameters of `lease`, and starts its TTL at the shard's current time."""
-    table.put_record(key_of(lease), LEASES, terms.encode(), Lifetime(table.clock_ms + terms.ttl_ms))
+    table.put_record(key_of(lease), LEASES, terms.encode(), begin_lifetime(table, terms))
+
+
+def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:
+    """Returns the lifetime of a lease that is granted or renewed now, and notes that of a claim for `locked_for_ms`."""
+    expiry_ms = table.clock_ms + terms.ttl_ms
+    if terms.is_claim and terms.namespace and (stats := table.namespaces.stats.get(terms.namespace)) is not None:
+        stats.locked_until_ms = max(stats.locked_until_ms, expiry_ms)
+    return Lifetime(expiry_ms)
 
 
 def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
@@ -132,6 +141,13 @@ def queue(table: KeyTable, lock: bytes) -> list[int]:
         if table.is_lease_alive(lease):
             return found[position:]
     return []
+
+
+def locked_for_ms(table: KeyTable, namespace: int) -> int:
+    """Returns an upper bound on how long the locks of a named namespace stay held without a renewal, or 0 if none is."""
+    if not table.namespaces.usage(LOCKS).keys:
+        return 0
+    return max(0, table.namespaces.stats[namespace].locked_until_ms - table.clock_ms)
 
 
 def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token: int) -> tuple[bytes, bytes]:

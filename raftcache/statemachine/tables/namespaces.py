@@ -47,7 +47,7 @@ created, and not when one is removed.
 _KEY_SET_TAG = Struct(">QQ")
 _ALLOCATION = Struct(">QQQIH")
 _SHARE = Struct(">IQQBQQQQQB")
-_COUNTERS = Struct(">IQQ?QQ")
+_COUNTERS = Struct(">IQQ?QQQ")
 
 _OUTDATED: Final = Failure(
     NamespaceChanged.reason, "the namespace was flushed, dropped or renamed; nothing was changed"
@@ -171,8 +171,7 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 class NamespaceStats:
     """The counters of one namespace in one shard: evictions, expirations, and unmet demand for quota.
 
-    `evictions`, `expirations`, `exhausted`, `creations` and `changes` are replicated. The other fields are local, and
-    start at 0 when the state is loaded.
+    The fields up to `locked_until_ms` are replicated. The others are local, and start at 0 when the state is loaded.
     """
 
     evictions: int = 0
@@ -184,6 +183,8 @@ class NamespaceStats:
     """The total number of keys that were created. Only a pinned namespace counts them."""
     changes: int = 0
     """How often a key has changed, other than by expiring. The default namespace does not count them."""
+    locked_until_ms: int = 0
+    """The shard time by which all claims to its locks have expired. The default namespace does not keep it."""
     wanted_bytes: int = 0
     wanted_keys: int = 0
     wanted_ms: int = 0
@@ -376,16 +377,12 @@ class NamespaceTable:
         """Writes the namespaces' settings, quota shares and counts of created, evicted and expired keys to `records`,
         unless all still have the values of a new shard.
         """
-        counted = [
-            (number, of)
-            for number, of in self.stats.items()
-            if of.evictions or of.expirations or of.exhausted or of.creations or of.changes
-        ]
-        if counted or self.allocation != FIRST_ALLOCATION:
-            rows = [
-                _COUNTERS.pack(number, of.evictions, of.expirations, of.exhausted, of.creations, of.changes)
-                for number, of in counted
-            ]
+        rows = []
+        for number, of in self.stats.items():
+            counters = [of.evictions, of.expirations, of.exhausted, of.creations, of.changes, of.locked_until_ms]
+            if any(counters):
+                rows.append(_COUNTERS.pack(number, *counters))
+        if rows or self.allocation != FIRST_ALLOCATION:
             body = b"".join([bytes([META_VERSION]), self.allocation.encode(), *rows])
             records.put(NAMESPACES_KEY, seal(NAMESPACES_KEY, body))
 
@@ -397,7 +394,7 @@ class NamespaceTable:
         try:
             allocation, at = read_allocation(body, 1)
             self.stats = {
-                row[0]: NamespaceStats(row[1], row[2], row[3], row[4], row[5])
+                row[0]: NamespaceStats(row[1], row[2], row[3], row[4], row[5], row[6])
                 for row in _COUNTERS.iter_unpack(body[at:])
             }
         except (struct_error, MalformedBytes) as error:

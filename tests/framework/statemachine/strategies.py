@@ -133,7 +133,7 @@ COPIED = st.lists(st.tuples(KEYS, VALUES), max_size=3).map(
     lambda pairs: [[pair[at] for pair in pairs] for at in (0, 1)]
 )
 CHECKSUMS = st.none() | st.tuples(U64, st.integers(0, 2**128 - 1))
-TOTALS = st.builds(NamespaceTotals, U64, U64, U64, U64, U64, U64).map(lambda totals: [totals])
+TOTALS = st.builds(NamespaceTotals, U64, U64, U64, U64, U64, U64, U64).map(lambda totals: [totals])
 SYSTEM |= (
     st.builds(lambda at, copied, checksum: ImportRecords(at, 1, at, *copied, checksum), U64, COPIED, CHECKSUMS)
     | st.builds(CloseShard, U32, U16, U64)

@@ -501,7 +501,7 @@ def test_damaged_child_is_filled_from_its_log(
         state = child.checkpoint()
         child.run(imports[-1])
         if opens:
-            totals = [NamespaceTotals(0, 0, 0, 0, 0, 0)]
+            totals = [NamespaceTotals(0, 0, 0, 0, 0, 0, 0)]
             child.run(OpenShard(ShardId(7), ALL_SLOTS[0], ALL_SLOTS[0], revision, 0, FIRST_ALLOCATION, totals))
         flip_in(state, damaged)
         listed = ClusterMetadata(ClusterId(1), 5, shards={SHARD: ShardMetadata(SHARD, ALL_SLOTS, ())})

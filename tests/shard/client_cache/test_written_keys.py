@@ -48,7 +48,7 @@ EXAMPLES = [
     op.ImportRecords(TERM, 1, 1, [], [], None),
     op.CloseShard(8, 100, 3),
     op.AbortSplit(8),
-    op.OpenShard(1, (0, 200), (0, 100), 1, 0, FIRST_ALLOCATION, [NamespaceTotals(0, 0, 0, 0, 0, 0)]),
+    op.OpenShard(1, (0, 200), (0, 100), 1, 0, FIRST_ALLOCATION, [NamespaceTotals(0, 0, 0, 0, 0, 0, 0)]),
 ]
 
 

@@ -25,6 +25,8 @@ def test_every_rpc_is_served_and_survives_garbage() -> None:
             outcomes: list[bytes | RaftCacheError] = []
             node.server.env.rpc.on_request(NodeId(9), rpc.number, payload, outcomes.append)
             nodes.run()
+            if rpc is messages.ADOPT_NAMESPACES:
+                nodes.tick()  # It waits that long for a list that the node lacks.
             assert 1 == len(outcomes), name
             assert "does not serve" not in str(outcomes[0]), name
             if payload == b"\xc1" and rpc not in (messages.FORWARD, messages.COALESCED_HEARTBEAT):

@@ -100,7 +100,7 @@ class DatabaseChange:
         elif not self._replied:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
-    def _on_adopted(self, outcome: int | RaftCacheError) -> None:
+    def _on_adopted(self, outcome: object) -> None:
         """Replies to the client when the wait for the shards has ended."""
         if isinstance(outcome, RaftCacheError):
             self._fail(outcome)

@@ -38,7 +38,7 @@ _CHECKSUM: Final = Struct(">Q16s")
 _CLOSE: Final = Struct(">IHQ")
 _ABORT: Final = Struct(">I")
 _OPEN: Final = Struct(">IHHHHQQ")
-_TOTALS: Final = Struct(">QQQQQQ")
+_TOTALS: Final = Struct(">QQQQQQQ")
 
 
 class SplitOperation(Operation):
@@ -221,6 +221,7 @@ class NamespaceTotals:
     expirations: int
     creations: int
     changes: int
+    locked_until_ms: int
 
 
 @dataclass(slots=True)
@@ -272,7 +273,7 @@ class OpenShard(SplitOperation):
             number = share.namespace.number
             stats = namespaces.stats[number]
             # Transactions compare this count, so it must not begin again.
-            stats.creations = totals.creations
+            stats.creations, stats.locked_until_ms = totals.creations, totals.locked_until_ms
             # Statistics add up the shards, so only one child continues the parent's counts.
             slot = pinned_slot(number) if is_pinned(number) else self.parent_slots[0]
             if self.slots[0] <= slot < self.slots[1]:
@@ -310,7 +311,9 @@ class OpenShard(SplitOperation):
         """Writes the new shard's slots and all that it inherits to `writer`, for the log or for another node."""
         head = _OPEN.pack(self.parent, *self.parent_slots, *self.slots, self.revision, self.clock_ms)
         totals = [
-            _TOTALS.pack(of.record_bytes, of.keys, of.evictions, of.expirations, of.creations, of.changes)
+            _TOTALS.pack(
+                of.record_bytes, of.keys, of.evictions, of.expirations, of.creations, of.changes, of.locked_until_ms
+            )
             for of in self.totals
         ]
         writer.write(body=(head, self.allocation.encode(), *totals))
