@@ -40,6 +40,8 @@ class RestoreSpec(Struct, frozen=True, tag="restore"):
     can have reached.
     """
     stage: RestoreStage
+    was_open: bool = False
+    """Whether the cluster served clients until the restore began, as a node that has missed the beginning still does."""
 
     def describe(self, _: Callable[[NodeId], str]) -> str:
         """Returns the job's description for operators, such as `restore backup 17`. It names no nodes, so the argument

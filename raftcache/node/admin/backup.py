@@ -200,9 +200,8 @@ class BackupAdmin:
         if metadata.restore_job is None:
             await self._check_empty(metadata)
         now_ms = self._node.clock.wall_ms()
-        begun = RestoreSpec(
-            backup, first_revision(saved=revision, saved_ms=saved_ms, now_ms=now_ms), RestoreStage.LOADING
-        )
+        first = first_revision(saved=revision, saved_ms=saved_ms, now_ms=now_ms)
+        begun = RestoreSpec(backup, first, RestoreStage.LOADING, was_open=metadata.restore_job is None)
         notes: list[str] = []
 
         def begin(metadata: ClusterMetadata) -> ClusterMetadata:
@@ -218,7 +217,7 @@ class BackupAdmin:
             raise PreconditionFailed(
                 f"this backup is restored already, and the cluster is open; nothing was changed. {_NEW_CLUSTER_ADVICE}"
             )
-        if metadata.auth.enabled:
+        if metadata.auth.enabled or spec.was_open:
             await self._await_all_nodes(metadata)
         return BegunRestore(spec, metadata.auth.enabled or always_enabled, notes)
 
@@ -237,7 +236,7 @@ class BackupAdmin:
             if clock.monotonic_ns() >= give_up_ns:
                 names = ", ".join(sorted(map(metadata.short_name, behind)))
                 raise Unavailable(
-                    f"no key is restored until every node has confirmed that access control is on; missing: {names}. "
+                    f"no key is restored until every node has confirmed that the restore has begun; missing: {names}. "
                     "Start or replace them, and run the restore again"
                 )
             await asyncio.sleep(POLL_SECONDS)

@@ -63,6 +63,18 @@ def test_a_restore_does_not_begin_until_every_node_is_closed() -> None:
     assert CLOSED == late.engine.metadata.auth
 
 
+def test_a_restore_without_users_also_waits_until_every_node_refuses_clients() -> None:
+    """A node that still serves could acknowledge a write that the backup then overwrites. A repeated call waits too."""
+    nodes = InProcessCluster(1)
+    nodes.isolate(late := outer_node(nodes))
+    for _ in range(2):
+        with pytest.raises(Unavailable, match="missing: n2"):
+            begin(nodes, AuthTable())
+    nodes.heal()
+    begin(nodes, AuthTable())
+    assert late.engine.metadata.restoring
+
+
 def test_open_streams_are_checked_again_before_a_restore_has_begun() -> None:
     """Otherwise an anonymous watch from before could see the first keys, until the node's next tick."""
     nodes, authorizer, told = InProcessCluster(1), standalone_authorizer(), []
