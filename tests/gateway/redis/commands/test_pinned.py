@@ -100,7 +100,7 @@ def test_a_pipeline_of_sets_is_applied_once_when_its_leader_dies(quota: int, wri
     """It travels as one operation. The retry leaves a later write alone, and gets each SET's own reply."""
     servers = RedisServers(kind="pinned")
     wire, leader = servers.connect(), servers.nodes.lead()
-    wire.pipeline(f"CONFIG SET maxmemory {quota}", "SET 0 0")
+    wire.pipeline(f"CONFIG SET maxmemory {quota}b", "SET 0 0")
     servers.nodes.lose_answers = lambda call: call.target == leader.node
     servers.nodes.hold_calls = lambda call: TOPIC in call.payload and call.target == leader.node
     wire.send(*[f"SET {number} {'v' * 1000}" for number in range(20)])

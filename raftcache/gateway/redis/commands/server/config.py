@@ -137,12 +137,15 @@ def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Callab
 
 def _parse_memory(value: str) -> int:
     """Returns the bytes of a `maxmemory` such as `100mb`. Raises: `CommandError` if it is no number with a unit of
-    Redis.
+    Redis, or if it has no unit and is so small that one was probably forgotten.
     """
     match = re.fullmatch(r"([0-9]+)([a-z]*)", value.lower())
     if match is None or match[2] not in _UNITS:
         raise _invalid(MAXMEMORY, "argument must be a memory value")
-    return int(match[1]) * _UNITS[match[2]]
+    size = int(match[1]) * _UNITS[match[2]]
+    if not match[2] and 0 < size < _UNITS["mb"]:  # Redis warns below the same size.
+        raise _invalid(MAXMEMORY, f"a limit below 1mb needs its unit, because it may evict all keys: {size}b, {size}mb")
+    return size
 
 
 def _parse_policy(value: str) -> str:

@@ -221,7 +221,7 @@ def test_a_full_quota_undoes_a_whole_script() -> None:
     """A script whose pushes do not fit has not popped either."""
     servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
-    wire.pipeline("RPUSH waiting job", "CONFIG SET maxmemory 5000")
+    wire.pipeline("RPUSH waiting job", "CONFIG SET maxmemory 5000b")
     servers.until(lambda: bool(servers.nodes[1].replica().machine.namespaces.limited))
     move = b"redis.call('lpop', 'waiting') for i = 1, 9 do redis.call('rpush', 'active', ('x'):rep(900)) end"
     assert wire.call([b"EVAL", move, b"0"]).startswith("OOM")
@@ -233,7 +233,7 @@ def test_eviction_takes_whole_collections(policy: str) -> None:
     """Under every policy the collections that remain are complete and fit the quota, and the others leave no page."""
     servers = RedisServers(1, kind="pinned")
     wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
-    assert b"OK" == wire.call(f"CONFIG SET maxmemory 50000 maxmemory-policy {policy}")
+    assert b"OK" == wire.call(f"CONFIG SET maxmemory 50000b maxmemory-policy {policy}")
     servers.until(lambda: bool(machine.namespaces.evicting))
     keys = [b"%d" % number for number in range(10)]
     for key in keys:
@@ -314,7 +314,7 @@ def test_a_huge_collection_does_not_starve_eviction() -> None:
     wire.call([b"MSET", *[b"%d" % (number // 2) for number in range(1000)]])
     wire.pipeline("MULTI", *[f"EXPIRE {number} 999" for number in range(500)], "EXEC")
     before = machine.applied_index
-    wire.call(f"CONFIG SET maxmemory {quota} maxmemory-policy volatile-ttl")
+    wire.call(f"CONFIG SET maxmemory {quota}b maxmemory-policy volatile-ttl")
     servers.until(
         lambda: machine.key_count < 100 and not machine.namespaces.is_over_share(*machine.namespaces.evicting)
     )
