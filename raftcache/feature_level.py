@@ -32,7 +32,7 @@ NEWEST: int = 1
 """The highest feature level that this release supports. It is not `Final`, so that tests of the compiled build can make
 up a next level.
 """
-FIRST_RELEASES: Final = {1: "0.4.0"}
+FIRST_RELEASES: Final = {1: "0.5.0"}
 """The oldest release that can run at each feature level. `raftcache upgrade` refuses nodes that are older than the
 release of level `BASE`, so a release that changes a format puts its own number there.
 """

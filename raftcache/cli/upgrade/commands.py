@@ -67,7 +67,7 @@ def upgrade(
     raftcache upgrade --dry-run
     raftcache upgrade
     raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
-    raftcache upgrade --to 0.4.0        go back
+    raftcache upgrade --to 0.5.0        go back
     """
     from raftcache.cli.upgrade.plan import RollingPlan
     from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older

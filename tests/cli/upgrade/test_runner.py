@@ -146,7 +146,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
     ("words", "code", "said"),
     [
         (["--to", "latest"], ExitCode.USAGE, "is not a release number"),
-        (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.4.0 or newer"),
+        (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.5.0 or newer"),
         (["--run", "true"], ExitCode.USAGE, "must contain {host}"),
         (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` ended with status 1"),
     ],
@@ -164,12 +164,12 @@ def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: F
     """The first node would be stopped and could not start again, so the command names backup and restore instead."""
     cluster = small_cluster()
     cluster.feature_level = 3
-    for node, version in zip(cluster.nodes, ("", "0.3.0", "0.3.0"), strict=True):
+    for node, version in zip(cluster.nodes, ("", "0.4.0", "0.4.0"), strict=True):
         node.version = version
     admin.clusters = [cluster]
     result = run("upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
     assert (ExitCode.PRECONDITION, []) == (result.exit_code, admin.changes)
-    assert "n2 runs 0.3.0" in result.stderr
+    assert "n2 runs 0.4.0" in result.stderr
     assert "raftcache backup save" in result.stderr
 
 

@@ -18,7 +18,7 @@ A, B, C = 4065183404355984058, 1651903361495519483, 4543011734490518702
 """Node ids of a realistic size."""
 CLUSTER = 17237436991929493444
 """A cluster id that a JSON number cannot hold exactly: jq would round it to end in 494000."""
-PREVIOUS_BUILD = "0.4.0.dev"
+PREVIOUS_BUILD = "0.5.0.dev"
 """The version that the fake nodes report. It is older than this tree, and has the same formats."""
 
 
