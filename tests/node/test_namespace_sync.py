@@ -1,5 +1,6 @@
 """Flushes, drops and renames that some nodes or shards do not hear of."""
 
+import asyncio
 from dataclasses import replace
 from typing import Any
 
@@ -8,11 +9,16 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import NamespaceChanged, PreconditionFailed, Unavailable
+from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.ids import ShardId
 from raftcache.shard.request import Request
+from raftcache.shard.routing.forwarding import decode_requests
+from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, RevokeLease, WriteResult
+from raftcache.v1 import kv_pb2
+from tests.framework.gateway.memory_node import CollectingSink, call_of
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.cluster import CATALOG, InProcessNode, PendingRequest, administer
 
@@ -72,6 +78,87 @@ def test_a_node_that_missed_a_conversion_never_uses_the_original(kind: str, monk
     replies = [wire.replies(len(commands))[-1] for wire, commands in zip(wires, pipelines, strict=True)]
     assert [b"new", b"new", b"OK", b"OK", 1, 1] == replies
     assert (6, [b"price"]) == (scene.wire.call("DBSIZE"), scene.old_keys())
+
+
+def test_a_request_without_an_epoch_gets_that_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader does not put its own, newer epoch in its place."""
+    scene = Scene()
+    keep_metadata_from(scene.third, monkeypatch)
+    scene.convert()
+    put = Put(b"k", b"v", namespace=scene.third.engine.metadata.namespaces.named(NAME).number)
+    assert isinstance(scene.nodes.ask(scene.third, put).result, NamespaceChanged)
+
+
+def test_an_outdated_command_is_not_committed_along_with_current_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader runs the three commands in one batch, because they name the same number."""
+    scene = Scene()
+    keep_metadata_from(scene.third, monkeypatch)
+    scene.convert()
+    wires = [scene.servers.connect(node) for node in (scene.catalog, scene.third, scene.catalog)]
+    for wire in wires[::2]:
+        wire.call("SELECT 2")
+    scene.servers.send_together(["HSET h a 1"], ["HSET h b 1"], ["HSET h c 1"], wires=wires)
+    monkeypatch.undo()
+    assert [[1]] * 3 == [wire.replies(1) for wire in wires]
+    assert ([b"b"], 2) == (scene.wire.call("HKEYS h"), wires[0].call("HLEN h"))
+
+
+def test_a_range_delete_spares_the_original_of_a_conversion() -> None:
+    """It has listed the keys before the conversion, and its node has the new mapping when it deletes them."""
+    scene, sink, listed = Scene(), CollectingSink(), []
+    submit = KvService(scene.servers.by_node[scene.third].env.gateway).attach(sink)
+    request = kv_pb2.DeleteRangeRequest(lo=b"a", namespace=NAME)
+    scene.third.forward_all_reads()
+    submit([call_of("DeleteRange", request.SerializeToString(), 0)])
+    scene.nodes.run()
+    request.token = kv_pb2.DeleteRangeResponse.FromString(sink.answers[0]).next_token
+    scene.nodes.hold_calls = lambda call: call.kind == FORWARD.number and not scene.nodes.held
+    submit([call_of("DeleteRange", request.SerializeToString(), 1)])
+    scene.nodes.run()
+    (scan,) = scene.nodes.held
+    scene.nodes.let_go(replace(scan, on_reply=listed.append))
+    scene.nodes.run()
+    scene.convert()
+    scan.answer(*listed)
+    scene.servers.until(lambda: 1 in sink.answers)
+    assert [b"price"] == scene.old_keys()
+    assert "renamed" in sink.answers[1].message
+
+
+def test_a_repeated_flush_spares_the_original_of_a_conversion() -> None:
+    """The conversion overtakes the flush's write to the catalog, so the flush tries again with the old number."""
+    scene = Scene()
+    nodes, wire = scene.nodes, scene.servers.connect(scene.third)
+    nodes.hold_calls = lambda call: (
+        call.kind == FORWARD.number and not nodes.held and decode_requests(call.payload, 0)[1][0].operation.writes()
+    )
+    wire.send("FLUSHDB")
+    scene.servers.until(lambda: bool(nodes.held))
+    scene.convert()
+    nodes.let_go(*nodes.held)
+    assert "renamed or replaced" in str(wire.replies(1))
+    assert (b"new", [b"price"]) == (scene.wire.call("GET price"), scene.old_keys())
+
+
+@pytest.mark.parametrize("commands", [["SET price 1"], ["FLUSHDB", "SET price 1"]], ids=["timeout", "flush"])
+def test_a_conversion_fails_if_its_suspension_has_ended(commands: list[str]) -> None:
+    """A write that is acknowledged while the conversion stalls between its two phases stays readable."""
+    scene = Scene()
+
+    async def write_during_suspension() -> None:
+        while not scene.catalog.engine.metadata.namespaces.suspensions():  # noqa: ASYNC110 - no event tells of it
+            await asyncio.sleep(0)
+        scene.nodes.tick(3)
+        assert b"OK" == scene.wire.pipeline(*commands)[-1]
+
+    async def convert() -> None:
+        writing = asyncio.ensure_future(write_during_suspension())
+        with pytest.raises(Unavailable, match="flushed or resumed"):
+            await scene.catalog.administration.namespaces.replace(NAME, replacement=COPY, old_name=OLD)
+        await writing
+
+    administer(scene.nodes, convert())
+    assert b"1" == scene.wire.call("GET price")
 
 
 def test_outdated_and_current_writes_are_judged_apart() -> None:

@@ -1,5 +1,7 @@
 """Readiness and the standard health check of nodes that are full, cut off or removed."""
 
+from itertools import product
+
 import pytest
 
 from raftcache.catalog.jobs import DecommissionSpec
@@ -64,6 +66,17 @@ def test_only_the_node_that_is_cut_off_stops_serving(has_replicas: bool) -> None
     assert not serves(alone)
     nodes.heal()
     assert serves(alone)
+
+
+def test_a_minority_stops_serving_although_it_has_the_quorum_of_a_shard() -> None:
+    """Each side of the partition lacks some shards, and clients are sent to the larger one."""
+    nodes = InProcessCluster(5, shards=3)
+    minority = [nodes[each.node] for each in nodes.lead().engine.metadata.shards[1].voters()[:2]]
+    majority = [node for node in nodes if node not in minority]
+    for pair in product(minority, majority):
+        nodes.cut(*pair)
+    nodes.tick(30)
+    assert majority == [node for node in nodes if serves(node)]
 
 
 def test_a_decommissioned_node_stops_serving() -> None:

@@ -9,6 +9,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
@@ -352,6 +353,12 @@ def test_the_makefile_and_its_scripts_fit_together() -> None:
     named = set(re.findall(r"\b(?:scripts|examples|proto|tests|docs)/[\w/]*\w(?:\.\w+)?(?![\w%])", text))
     assert [] == [name for name in sorted(named) if "node_modules" not in name and not (TOP / name).exists()]
     assert [] == [path.name for path in scripts if f"scripts/{path.name}" not in named or not os.access(path, os.X_OK)]
+
+
+def test_the_extra_server_includes_lua() -> None:
+    """No other test would miss it, because they run with the packages of the lock files."""
+    extras = tomllib.loads((TOP / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert any(each.startswith("lupa") for each in extras["server"])
 
 
 def test_the_licence_is_the_one_that_is_declared() -> None:

@@ -219,7 +219,7 @@ def test_pinned_namespace_moves_whole_with_its_whole_quota(slot: int) -> None:
 
 
 def test_counters_are_neither_lost_nor_doubled() -> None:
-    """The children's evictions and expirations add up to the parent's, and both continue its count of creations."""
+    """The children's evictions, expirations and changes add up to the parent's. Both continue its count of creations."""
     parent = LeasingShard()
     parent.allot(limited(keys_max=1, eviction=Eviction.LRU))
     parent.run(Put(LOW, b"v", ttl_ms=5, namespace=OURS))
@@ -229,6 +229,7 @@ def test_counters_are_neither_lost_nor_doubled() -> None:
     parent.one(Evict(TERM, [HIGH + b"a"], OURS, parent.machine.revision))
     creations = parent.machine.namespaces.stats[OURS].creations
     stats = [child.machine.namespaces.stats[OURS] for child in split(parent)]
+    assert 4 == parent.machine.namespaces.stats[OURS].changes == sum(each.changes for each in stats)
     assert (1, 1) == (sum(each.evictions for each in stats), sum(each.expirations for each in stats))
     assert [creations] * 2 == [each.creations for each in stats]
 

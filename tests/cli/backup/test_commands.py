@@ -12,10 +12,11 @@ from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, restore_requests
 from raftcache.cli.toolkit.target import Target
 from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.options import Tls
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.model.ttl import TtlKind
-from raftcache.statemachine.operations import Put
+from raftcache.statemachine.operations import Put, SetNamespaces
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from raftcache.statemachine.tables.namespaces import FIRST_NAMED_NAMESPACE, Namespace
+from raftcache.statemachine.tables.namespaces import FIRST_NAMED_NAMESPACE, Namespace, QuotaAllocation, QuotaShare
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
@@ -109,6 +110,29 @@ def test_a_block_of_small_keys_fills_several_requests(tmp_path: Path) -> None:
     """A block of small keys is split into several requests, and each key is in exactly one."""
     archive = saved(tmp_path, "one", *[Put(b"%d" % number, b"") for number in range(REQUEST_KEYS_MAX)])
     assert REQUEST_KEYS_MAX + 1 == len(restored(archive))
+
+
+@pytest.mark.parametrize(
+    ("later", "named"),
+    [
+        ([Namespace(16, "pages.old"), Namespace(17, "pages")], ["pages, pages.old"]),
+        ([Namespace(17, "pages", renamed_epoch=2)], ["pages"]),
+        ([Namespace(17, "pages")], []),
+        ([Namespace(16, "pages", renamed_epoch=1)], []),
+    ],
+    ids=["converted by 0.4", "converted, and the original dropped", "flushed", "converted before the backup"],
+)
+def test_verify_warns_of_a_conversion_between_the_copies_of_two_shards(
+    run: Run, tmp_path: Path, later: list[Namespace], named: list[str]
+) -> None:
+    """The shard that was copied first lacks its keys of the converted namespace."""
+    shards = Shard(shard=1, ranges=((0, 9),)), Shard(shard=2, ranges=((9, SLOT_COUNT),))
+    for shard, epoch, listed in zip(shards, (1, 2), ([Namespace(16, "pages")], later), strict=True):
+        shard.one(SetNamespaces(QuotaAllocation((1, 1), epoch, 18, tuple(map(QuotaShare, [Namespace(), *listed])))))
+    states = [shard.records for shard in shards]
+    BackupArchive(str(tmp_path), "one").save_states(states, cluster=1, settings={}, auth=USERS, now_ms=0)
+    verified = run("backup", "verify", str(tmp_path))
+    assert (0, named) == (verified.exit_code, re.findall("made while (.*) got these names", verified.stderr))
 
 
 def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:

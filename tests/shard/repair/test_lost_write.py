@@ -32,3 +32,21 @@ def test_increment_of_an_outdated_counter_gets_the_result_of_the_majority(leads:
     assert [b"3"] * 3 == [value(nodes, node) for node in nodes]
     assert [damaged] == [node for node in nodes if "state_lost" in node.observer.names()]
     assert not any("replicas_differ" in node.observer.names() for node in nodes)
+
+
+def test_a_restarted_replica_refuses_a_record_from_before_its_restart() -> None:
+    """It trusts the records that it has loaded only until it has listed them in the background."""
+    nodes = InProcessCluster(3)
+    damaged, versions = nodes.lead(), []
+    for each in (b"old", b"new"):
+        nodes.put(damaged, KEY, each)
+        checkpoint(nodes, damaged)
+        versions.append(machine_of(damaged).table.records.stored.get(DEFAULT_PREFIX + KEY))
+    damaged.stop()
+    damaged.start()
+    nodes.tick(5)
+    nodes.make_leader(damaged)
+    machine_of(damaged).table.records.stored.put(DEFAULT_PREFIX + KEY, versions[0])
+    read = nodes.get(damaged, KEY)
+    nodes.until(lambda: bool(read.replies), "the reply")
+    assert isinstance(read.result, RaftCacheError) or b"new" == read.result.entry.value

@@ -9,19 +9,33 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from raftcache.statemachine.codec import decode_operation, decode_result, encode_operation, encode_result
+from raftcache.statemachine.codec import (
+    decode_operation,
+    decode_result,
+    encode_batch,
+    encode_operation,
+    encode_result,
+)
 from raftcache.statemachine.model.footprint import footprint
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
     Append,
+    Command,
+    CountKeys,
     Delete,
+    DeleteKeys,
+    DeleteMany,
     Failure,
     Get,
     Increment,
+    Lock,
+    ObserveLock,
     Operation,
+    PickKey,
     Purge,
     Put,
     PutMany,
+    PutManyResult,
     Scan,
     SessionStamp,
     SetNamespaces,
@@ -30,11 +44,13 @@ from raftcache.statemachine.operations import (
     TtlKind,
     WriteResult,
 )
+from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
-from tests.framework.statemachine.shard import TERM, Shard
+from tests.framework.statemachine.shard import TERM, Shard, slot_for
 
 OURS = 16
+RENAMED = PINNED | OURS
 KEYS = st.sampled_from([b"{t}a", b"{t}b", b"{t}c", b"{t}".ljust(449, b"d")])
 VALUES = st.sampled_from([b"", bytes(40), bytes(300), bytes(2500)])
 
@@ -156,6 +172,49 @@ def test_a_write_that_came_before_its_namespace_may_be_repeated() -> None:
     assert "UNAVAILABLE" == shard.refused(put, stamp).reason
     shard.allot(whole())
     assert isinstance(shard.one(put, stamp), WriteResult)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Get(b"k", RENAMED),
+        Scan(b"", None, namespace=RENAMED),
+        CountKeys(RENAMED),
+        PickKey(0, RENAMED),
+        ObserveLock(b"k", namespace=RENAMED),
+        Lock(b"k", 10_000, namespace=RENAMED),
+        Put(b"k", b"v", namespace=RENAMED),
+        PutMany([b"k"], [b"v"], namespace=RENAMED),
+        Increment(b"k", namespace=RENAMED),
+        DeleteKeys(pack_key(b"k"), RENAMED),
+        DeleteMany([b"k"], 99, RENAMED),
+    ],
+    ids=lambda operation: type(operation).__name__,
+)
+def test_a_renamed_namespace_refuses_requests_from_before_the_rename(operation: Operation) -> None:
+    """Each kind of operation has a check of its own, which also holds after a restart."""
+    shard, slot = Shard(), slot_for(operation)
+    shard.allot(QuotaShare(Namespace(RENAMED, "renamed", renamed_epoch=5)))
+    shard.reload()
+
+    def refusal(epoch: int) -> str:
+        if operation.writes():
+            (result,) = shard.apply(encode_batch([Command(operation, slot)], proposed_ms=0, namespaces_epoch=epoch))
+        else:
+            result = shard.machine.read(operation, slot, namespaces_epoch=epoch)
+        failure = result.failure if isinstance(result, PutManyResult) else result
+        return failure.reason if isinstance(failure, Failure) else ""
+
+    assert ["NAMESPACE_CHANGED", ""] == [refusal(4), refusal(5)]
+
+
+def test_the_count_of_changes_survives_a_restart() -> None:
+    """A conversion compares it, and may get it from any replica."""
+    shard = Shard()
+    shard.allot(whole())
+    shard.run(Put(b"k", b"v", namespace=OURS), Delete(b"k", namespace=OURS))
+    shard.reload()
+    assert 2 == shard.machine.namespaces.stats[OURS].changes
 
 
 def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:

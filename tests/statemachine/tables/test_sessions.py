@@ -12,7 +12,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import seal
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, first_revision
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
     CloseSession,
     CloseShard,
@@ -34,6 +34,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.tables.meta import STATE_KEY
+from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from raftcache.statemachine.tables.sessions import (
     PLAIN_REPLY_BYTES,
     REPLY_OVERHEAD_BYTES,
@@ -187,7 +188,18 @@ def test_refusals_are_kept_like_replies(shard: Shard) -> None:
     assert b"1" == shard.value(b"n")
 
 
-def test_a_wrong_shard_is_no_reply(shard: Shard) -> None:
+def test_a_write_that_got_wrong_shard_is_never_applied() -> None:
+    """The client repeats it in another session, so a late attempt must fail even if its key's slot has changed."""
+    slot, pinned = slot_of(b"n"), PINNED | 16
+    shard = Shard(ranges=((slot, Slot(slot + 1)),))
+    shard.allot(QuotaShare(Namespace(pinned, "pinned")))
+    stamp = SessionStamp(shard.open(), 1, 1)
+    assert "WRONG_SHARD" == shard.refused(Increment(b"n", namespace=pinned), stamp).reason
+    shard.reload()
+    assert "WRONG_SHARD" == shard.refused(Increment(b"n"), stamp).reason
+
+
+def test_a_closed_shard_keeps_no_refusal(shard: Shard) -> None:
     """A WRONG_SHARD refusal is not stored as a reply, and replies stored before the shard closed are still returned."""
     session = shard.open()
     first = shard.one(Increment(b"foo"), SessionStamp(session, 1, 1))

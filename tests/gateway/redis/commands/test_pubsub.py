@@ -64,6 +64,19 @@ def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grant
     assert "TRYAGAIN" in servers.connect(away).call("SUBSCRIBE lock")
 
 
+def test_a_node_behind_a_broken_link_is_not_left_out() -> None:
+    """The counting node's own grant has ended, but the third node still renews the lease."""
+    servers = RedisServers()
+    here, _, there = servers.nodes
+    holder = servers.connect(there)
+    holder.call("SUBSCRIBE lock")
+    servers.nodes.cut(here, there)
+    ended_ns = here.clock.monotonic_ns() + GRANT_NS
+    servers.until(lambda: here.clock.monotonic_ns() > ended_ns)
+    assert "TRYAGAIN" in servers.connect(here).call("PUBSUB NUMSUB lock")
+    assert not holder.closed
+
+
 def test_a_silent_node_without_subscribers_delays_one_message() -> None:
     """Its connection stays open, as that of a paused process does."""
     servers = RedisServers()

@@ -1,5 +1,6 @@
 """Hostile scripts, written by hand and at random."""
 
+import ctypes
 import os
 import random
 import resource
@@ -214,6 +215,17 @@ def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.Monkey
 
 def seccomp_filters(pid: int) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition("Seccomp_filters:")[2].split()[0])
+
+
+@pytest.mark.parametrize("machine", process.ARCHITECTURES)
+def test_allowed_calls_have_the_numbers_that_libseccomp_knows(machine: str) -> None:
+    """A wrong number would allow another system call, perhaps on a machine on which no test runs."""
+    try:
+        number_of = ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name_arch
+    except OSError:
+        pytest.skip("libseccomp is not installed")
+    allowed = {name: numbers[machine] for name, numbers in process.ALLOWED_CALLS.items()}
+    assert {name: number_of(process.ARCHITECTURES[machine], name.encode()) for name in allowed} == allowed
 
 
 EXPLOIT = """
