@@ -214,7 +214,11 @@ class Node:
         )
         yield from engine.start()
         self.engine = engine
-        engine.metadata_cache.subscribers = self.metadata_subscribers
+        engine.metadata_cache.subscribers.append(self._on_metadata)
+        self._on_metadata()
+
+    def _on_metadata(self) -> None:
+        """Calls the `metadata_subscribers`, including those that were added after the engine's start."""
         for subscriber in self.metadata_subscribers:
             subscriber()
 

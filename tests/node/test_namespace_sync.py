@@ -263,6 +263,16 @@ def test_a_flush_needs_no_link_between_the_leaders_of_catalog_and_shard() -> Non
     assert scene.leader.leads(ShardId(1))
 
 
+def test_a_leader_proposes_a_new_list_without_waiting_for_a_tick() -> None:
+    """Nobody asks it to when the first command creates a database."""
+    servers = RedisServers(1)
+    node = servers.nodes[1]
+    servers.connect(node).send("SELECT 1", "GET k")
+    servers.nodes.run()
+    put = Put(b"k", b"v", namespace=node.engine.metadata.namespaces.named(COPY).number)
+    assert isinstance(servers.nodes.ask(node, put).result, WriteResult)
+
+
 def test_a_new_limit_needs_no_such_link_either() -> None:
     """A leader that the quota allocator cannot reach takes its share by itself."""
     scene = Scene("sharded")
