@@ -19,6 +19,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -285,12 +286,20 @@ class Cluster:
         self._wait_shards(lambda shard: bool(shard.leader), "a leader in every shard", seconds)
 
     def wait_preferred_leaders(self, *, seconds: float = LEADER_SECONDS) -> None:
-        """Waits until every shard is led by its preferred replica. No leader is transferred after that."""
-        self._wait_shards(
-            lambda shard: shard.leader_node == shard.replicas[0].node,
-            "every shard to have its preferred leader",
-            seconds,
-        )
+        """Waits until every shard is led by its preferred replica. No leader is transferred after that.
+
+        It asks for the transfers, because the nodes begin them only after 15 s or more.
+        """
+
+        def is_preferred(shard: admin_pb2.Shard) -> bool:
+            preferred = shard.replicas[0].node
+            if shard.leader_node != preferred:
+                request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=preferred)
+                with suppress(grpc.RpcError):
+                    self.admin(next(node for node in self.nodes if node.running)).TransferLeader(request, timeout=5)
+            return shard.leader_node == preferred
+
+        self._wait_shards(is_preferred, "every shard to have its preferred leader", seconds)
 
     def _wait_shards(self, is_so: Callable[[admin_pb2.Shard], bool], what: str, seconds: float) -> None:
         def all_so() -> bool:
