@@ -8,6 +8,9 @@ it. A condition in the log could not do that: a leader responds before it could 
 Invariant: a record is listed while it is in the store, and the memtable has no newer write of its key. So a key that is
 written again and again costs nothing here.
 
+Different records may have the same checksum, by chance or by a client's choice. So the table never decides whether a
+record still has to be listed. Its key and its revision do.
+
 Caveat: after a load, the records of the loaded state are listed in steps. They have just been verified, and are trusted
 until their turn. At the end they must add up to the loaded state hash.
 """
@@ -44,7 +47,7 @@ class RecordChecksums:
         """The record key below which all records of the loaded state are listed."""
         self._unlisted_count = count
         self._unlisted_hash = state_hash
-        """The sum of the checksums of the loaded records that are neither listed nor replaced yet."""
+        """The sum of the checksums of the records that `extend` has yet to list."""
         self._loaded_revision = revision
         self._buckets = [b""] * (count // BUCKET_CHECKSUMS + 1)
         self._mask: int = (1 << len(self._buckets).bit_length()) - 1
@@ -61,29 +64,32 @@ class RecordChecksums:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        if key and key[0] == _DATA and not self._is_listed(record):
-            self._check_loaded(key, record)
+        if key and key[0] == _DATA and not self._is_listed(record) and not self._awaits_listing(key, record):
+            raise _outdated_error(key, record)
 
     def add(self, key: bytes, record: bytes) -> None:
-        """Lists a record that is being stored."""
-        if key[0] == _DATA:
-            checksum = record[-KEPT_BYTES:]
-            self._buckets[self._bucket_of(checksum)] += checksum
-            self._count += 1
-            if self._count > BUCKET_CHECKSUMS * len(self._buckets):
-                self._add_bucket()
+        """Notes a record that is being stored."""
+        if key[0] != _DATA:
+            return
+        if self._awaits_listing(key, record):
+            # A new TTL, or the copy of a split, keeps an old revision.
+            self._count_unlisted(record, 1)
+        else:
+            self._list(record)
 
-    def remove(self, record: bytes) -> None:
+    def remove(self, key: bytes, record: bytes) -> None:
         """Notes that a key's stored record, which has passed `check`, is being replaced or deleted."""
+        if self._awaits_listing(key, record):
+            self._count_unlisted(record, -1)
+            return
         checksum = record[-KEPT_BYTES:]
         number = self._bucket_of(checksum)
         bucket = self._buckets[number]
         at = _find(bucket, checksum)
         if at < 0:
-            self._account_for(record)
-        else:
-            self._buckets[number] = bucket[:at] + bucket[at + KEPT_BYTES :]
-            self._count -= 1
+            raise _outdated_error(key, record)
+        self._buckets[number] = bucket[:at] + bucket[at + KEPT_BYTES :]
+        self._count -= 1
 
     def extend(self, stored: Records, is_replaced: Callable[[bytes], bool]) -> None:
         """Lists the next few records of the loaded state. `is_replaced` says whether the memtable has a key.
@@ -100,23 +106,29 @@ class RecordChecksums:
                 self._cursor = key
                 return
             size += len(record)
-            if not is_replaced(key) and not self._is_listed(record):
-                self._check_loaded(key, record)
-                self._account_for(record)
-                self.add(key, record)
+            if not is_replaced(key) and self._awaits_listing(key, record):
+                self._count_unlisted(record, -1)
+                self._list(record)
         if self._unlisted_count or self._unlisted_hash:
             raise Corruption("the live state lacks records, or has outdated versions, since it was loaded")
         self._cursor = _DATA_END
 
-    def _check_loaded(self, key: bytes, record: bytes) -> None:
-        """Raises `Corruption` unless an unlisted record may be one of the loaded state that still awaits its turn."""
-        if verify_record(key, record) > self._loaded_revision or key < self._cursor:
-            raise damaged_record_error(key, record, "is an outdated version: the disk has lost a write")
+    def _awaits_listing(self, key: bytes, record: bytes) -> bool:
+        """Returns whether `extend` has yet to list the record. Raises: `Corruption`, `UnsupportedVersion`."""
+        return self._unlisted_count > 0 and key >= self._cursor and verify_record(key, record) <= self._loaded_revision
 
-    def _account_for(self, record: bytes) -> None:
-        """Takes a record of the loaded state out of those that are still to be listed."""
-        self._unlisted_count -= 1
-        self._unlisted_hash -= hash_of(record)
+    def _count_unlisted(self, record: bytes, change: int) -> None:
+        """Adds a record to those that await their listing if `change` is 1, and takes it out if it is -1."""
+        self._unlisted_count += change
+        self._unlisted_hash += change * hash_of(record)
+
+    def _list(self, record: bytes) -> None:
+        """Adds the checksum of `record` to the table."""
+        checksum = record[-KEPT_BYTES:]
+        self._buckets[self._bucket_of(checksum)] += checksum
+        self._count += 1
+        if self._count > BUCKET_CHECKSUMS * len(self._buckets):
+            self._add_bucket()
 
     def _is_listed(self, record: bytes) -> bool:
         """Returns whether the checksum of `record` is in the table."""
@@ -139,6 +151,12 @@ class RecordChecksums:
         for at in range(0, len(shared), KEPT_BYTES):
             checksum = shared[at : at + KEPT_BYTES]
             buckets[self._bucket_of(checksum)] += checksum
+
+
+def _outdated_error(key: bytes, record: bytes) -> Corruption:
+    """Returns the error for an intact record that is not listed. Raises: `Corruption` if it is damaged instead."""
+    verify_record(key, record)
+    return damaged_record_error(key, record, "is an outdated version: the disk has lost a write")
 
 
 def _find(bucket: bytes, checksum: bytes) -> int:

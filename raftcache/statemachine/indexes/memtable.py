@@ -185,7 +185,7 @@ class Memtable:
             self._active_order.add(key)
             self.active_bytes += ENTRY_OVERHEAD_BYTES + len(key)
             if replaced is not None and key not in self.frozen:
-                self.checksums.remove(replaced)
+                self.checksums.remove(key, replaced)
         if record is None:
             self.removed += 1
         else:

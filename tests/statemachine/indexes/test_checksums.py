@@ -7,10 +7,10 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.checksums import EXTEND_RECORDS
+from raftcache.statemachine.indexes.checksums import EXTEND_RECORDS, KEPT_BYTES
 from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
-from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan
+from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan, Touch
 from raftcache.statemachine.split import CopyBatch
 from tests.framework.statemachine.shard import TERM, Shard
 
@@ -91,7 +91,9 @@ def test_writes_beside_the_listing_are_no_damage(seed: int) -> None:
     while not machine.checks_all_versions:
         for _ in range(3):
             keys = draw.sample(KEYS, 60)
-            shard.run(*[draw.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w")]) for key in keys])
+            shard.run(
+                *[draw.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w"), Touch(key, 9)]) for key in keys]
+            )
             if not machine.storing:
                 machine.begin_storing()
             machine.store_some(50)
@@ -99,3 +101,18 @@ def test_writes_beside_the_listing_are_no_damage(seed: int) -> None:
     machine.flush()
     records = machine.table.records
     assert machine.record_count == len(list(records.scan(DEFAULT_PREFIX, b"E"))) == records.checksums._count
+
+
+@pytest.mark.parametrize("deleted", [b"none", b"a"])
+@pytest.mark.parametrize("loaded", [1, 2])
+def test_records_with_equal_checksums_are_no_damage(loaded: int, deleted: bytes) -> None:
+    """One shard in six has such a pair among ten million records, on all its replicas, and a client can make one."""
+    shard, puts = Shard(), [Put(b"a", b"2319194"), Put(b"b", b"62834922")]
+    for number, put in enumerate(puts, 1):
+        shard.one(put)
+        if number == loaded:
+            shard.reload()
+    assert 1 == len({record[-KEPT_BYTES:] for _, record in shard.records.scan(DEFAULT_PREFIX, b"E")})
+    shard.one(Delete(deleted))
+    list_all(shard)
+    assert [put.key for put in puts if put.key != deleted] == [each.key for each in shard.scan(Scan(b"", None)).entries]
