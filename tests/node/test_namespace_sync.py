@@ -161,6 +161,41 @@ def test_a_conversion_fails_if_its_suspension_has_ended(commands: list[str]) -> 
     assert b"1" == scene.wire.call("GET price")
 
 
+@pytest.mark.parametrize("kind", ["pinned", "sharded"])
+def test_readers_and_waiting_workers_outlast_a_conversion(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their commands were grouped for the other kind of database, and still keep their order."""
+    scene = Scene(kind)
+    reader, worker, tagged = [scene.servers.connect(scene.third) for _ in range(3)]
+    worker.send("BLPOP jobs 0")
+    tagged.send("BLPOP {q}1 {q}2 0")
+    scene.servers.tick()
+    keep_metadata_from(scene.third, monkeypatch)
+    scene.convert()
+    reader.send("MGET a price {price}b", "EXISTS price a", "SET a 1")
+    scene.servers.tick()
+    monkeypatch.undo()
+    assert [[None, b"new", None], 1, b"OK"] == reader.replies(3)
+    for _ in range(5):
+        scene.servers.tick()
+    scene.wire.pipeline("RPUSH jobs x", "RPUSH {q}2 y")
+    assert [[b"jobs", b"x"], [b"{q}2", b"y"]] == worker.replies(1) + tagged.replies(1)
+
+
+def test_a_conversion_ends_the_commands_that_need_one_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would no longer be atomic."""
+    scene = Scene()
+    keep_metadata_from(scene.third, monkeypatch)
+    pipelines = [["BLPOP a b 0"], ["MSET a 1 b 1"], ["MULTI", "GET a", "GET b", "EXEC"]]
+    wires = [scene.servers.connect(scene.third) for _ in pipelines]
+    scene.convert()
+    for wire, commands in zip(wires, pipelines, strict=True):
+        wire.send(*commands)
+    scene.servers.tick()
+    monkeypatch.undo()
+    for wire, commands in zip(wires, pipelines, strict=True):
+        assert "another kind" in str(wire.replies(len(commands))[-1])
+
+
 def test_outdated_and_current_writes_are_judged_apart() -> None:
     """Writes to one number that wait for the same entry keep their own epochs."""
     scene = Scene()

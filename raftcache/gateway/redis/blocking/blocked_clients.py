@@ -38,7 +38,7 @@ from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, EncodedReply, e
 from raftcache.gateway.redis.state.client_state import BlockingCommand, PendingReply
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import ShardId, Slot
-from raftcache.statemachine.model.slots import is_pinned, slot_in
+from raftcache.statemachine.model.slots import slot_in, slots_in
 
 FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
 """The minimum timeout of a blocking command until a leader has answered its first attempt. With a shorter one, the
@@ -79,7 +79,7 @@ class _BlockedAttempt(SlotRequest):
         super().__init__(
             blocked.client, _UNQUEUED, call.slot_of(call.keys[0]), [blocked.arguments], None, writes=call.command.writes
         )
-        self.blocking = True
+        self.blocking, self.keys = True, call.keys
         self._blocked = blocked
 
     def is_withdrawn(self) -> bool:
@@ -245,7 +245,7 @@ class _Blocked(BlockingCommand):
             namespace = routes.namespace(self.client.namespace)
         except RaftCacheError:
             namespace = -1
-        is_usable = namespace >= 0 and is_pinned(namespace) == self.call.pinned
+        is_usable = namespace >= 0 and len(set(slots_in(namespace, self.call.keys))) == 1
         shard = routes.slot_owners()[slot_in(namespace, key)] if is_usable else ShardId(-1)
         feed = self.feed
         if feed is not None and feed.shard == shard and namespace == self._namespace and feed.is_asleep(self.id):

@@ -76,7 +76,7 @@ class _SingleKeyRequest(SlotRequest):
             command.native_op,
             writes=command.writes,
         )
-        self.only_key = call.keys[0]
+        self.keys = call.keys
         self._client = client
         self._pending = pending
 
@@ -373,7 +373,7 @@ class RedisClient(ClientState):
         """
         if call.command.writes:
             yield from check_multi_slot_write(call, self.env.gateway.kv_limits)
-        yield from self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start()
+        yield from self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
         return None
 
     def multi_slot(self, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> MultiSlotRequest:

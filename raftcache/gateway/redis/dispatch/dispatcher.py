@@ -61,7 +61,7 @@ from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in, slots_in
 from raftcache.statemachine.operations import (
     DeleteKeys,
     Failure,
@@ -567,7 +567,7 @@ class Dispatcher:
                 part.operation = Put(puts.keys[place], puts.values[place], ttl_ms=puts.ttl_ms, namespace=puts.namespace)
                 part.namespace, part.routed_slot, part.begun_ns = merged.namespace, merged.routed_slot, merged.begun_ns
                 part.session, part.sequence, part.size = session, merged.sequence + place, 0
-                part.shard = merged.shard
+                part.shard, part.namespaces_epoch = merged.shard, merged.namespaces_epoch
                 part.small_reply = part.in_doubt = True
             merged.owner.requeue_unmerged(parts)
             merged.owner.on_finished(merged.slot)
@@ -743,13 +743,13 @@ def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     """Addresses a request to the namespace with this number, which now stores its database.
 
     Raises: `Unavailable` if the request was made for the other kind of database, pinned or sharded, and is more than
-    one command on one key. It might lack the atomicity that it was promised.
+    one command on one slot. It might lack the atomicity that it was promised.
     """
     pinned = is_pinned(namespace)
     if pinned == (slot_request.slot == WHOLE_DATABASE):
         slot_request.routed_slot = pinned_slot(namespace) if pinned else slot_request.slot
-    elif slot_request.only_key is not None:
-        slot_request.routed_slot = slot_in(namespace, slot_request.only_key)
+    elif slot_request.keys and len(set(slots_in(namespace, slot_request.keys))) == 1:
+        slot_request.routed_slot = slot_in(namespace, slot_request.keys[0])
     else:
         raise Unavailable("the database was converted or created again as another kind", metadata=OTHER_KIND)
     slot_request.namespace = namespace

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.errors import OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
+from raftcache.gateway.redis.dispatch.dispatcher import OTHER_KIND
+from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit
@@ -97,12 +98,14 @@ class MultiSlotRequest:
         self._held_bytes = 0
         self._awaited = 0
         """The number of slots that have not replied yet."""
+        self._is_divisible = False
+        """Whether the request is one read such as MGET, which a sharded database may serve key by key."""
 
-    def start(self, watch_versions: list[bytes] | None = None) -> Steps:
+    def start(self, watch_versions: list[bytes] | None = None, *, is_alone: bool = False) -> Steps:
         """Groups the commands by slot and sends each group to its leader, yielding between steps.
 
         `watch_versions` holds the versions that a transaction's watched keys had at WATCH, which the leader compares.
-        It may be given only if all commands use one slot.
+        It may be given only if all commands use one slot. `is_alone` says that it is one command outside a transaction.
         """
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
@@ -122,6 +125,10 @@ class MultiSlotRequest:
                 yield
         self._awaited = len(parts)
         for part in parts.values():
+            if is_alone and self._calls[0].command.split is None:
+                part.keys = self._calls[0].keys
+            elif is_alone:
+                self._is_divisible = not part.writes
             part.watch_versions, part.unmergeable = watch_versions, bool(watch_versions)
             if part.slot == WHOLE_DATABASE and len(part.commands) > DELETED_IN_ONE_STEP_MAX:
                 yield from part.pack_deleted_keys()
@@ -169,6 +176,9 @@ class MultiSlotRequest:
         """Stores `error` as the reply of each command of one slot, and finishes the whole request after the last slot.
         The commands share one encoded error, so its memory is counted once.
         """
+        if self._is_divisible and error.metadata == OTHER_KIND and len(part.commands) <= IN_FLIGHT_MAX:
+            self._repeat_by_key(part)
+            return
         self.failure = error
         if not self._client.connection.lost:
             reply = self._reply_limit.fit(encode(error, self._client.protocol), wrote=part.writes)
@@ -176,6 +186,17 @@ class MultiSlotRequest:
                 self._pieces[place] = reply
             self._charge(len(reply))
         self._count_part()
+
+    def _repeat_by_key(self, refused: _SlotPart) -> None:
+        """Sends a read again one key after the other, because a conversion has changed their slots."""
+        parts: list[SlotRequest] = []
+        for place, arguments in enumerate(refused.commands):
+            part = _SlotPart(self, self._client, self._queues, refused.slot)
+            part.commands, part.positions, part.keys = [arguments], [refused.positions[place]], [arguments[1]]
+            part.begun_ns = refused.begun_ns
+            parts.append(part)
+        self._awaited += len(parts) - 1
+        self._queues.requeue_unmerged(parts)
 
     def _count_part(self) -> None:
         """Notes that one more slot has replied or failed, and begins to build the replies if it was the last."""

@@ -102,8 +102,8 @@ class SlotRequest:
         self.native_op = native_op
         """How to run the request as one native operation. Only a request with a single command can have this."""
         self.writes = writes
-        self.only_key: bytes | None = None
-        """The key, if the request is a whole command on one key. It then means the same in both kinds of database."""
+        self.keys: list[bytes] | None = None
+        """The keys, if the request is a command of its own. It means the same in any database where they share a slot."""
         self.watch_versions: list[bytes] | None = None
         """The version tags of the keys that the transaction has watched, if any. They become
         `LeaderCall.watch_versions`.
