@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Sequence
 from random import Random
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.errors import InvalidRequest, RaftCacheError, Unavailable
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import ShardId, Slot
@@ -85,6 +85,12 @@ def are_ascending(ranges: Sequence[SlotRange]) -> bool:
             return False
         end = hi
     return True
+
+
+def require_same_namespace(*, of_token: int, current: int) -> None:
+    """Raises `NamespaceNotFound` unless the numbers are equal. A token's slots and revisions fit only its own namespace."""
+    if of_token != current:
+        raise NamespaceNotFound("the namespace was flushed or replaced meanwhile: start again without a token")
 
 
 def follow_split(

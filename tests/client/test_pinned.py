@@ -1,13 +1,15 @@
 """Pinned namespaces through both clients and the command line."""
 
 import json
+from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcache import AsyncClient, Client, CrossSlot, cached, ops
+from raftcache import AmbiguousResult, AsyncClient, Client, CrossSlot, cached, ops
 from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.client.flows import calls
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
@@ -95,3 +97,31 @@ def test_a_connected_client_follows_a_conversion(cluster: Cluster) -> None:
         assert all(client.delete(key) for key in KEYS)
     for name in ("redis-8", "redis-8.old"):
         command(cluster, "namespace", "drop", name, "--yes")
+
+
+@pytest.mark.slow
+def test_no_paged_call_is_silently_wrong_across_a_conversion(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A count begins again, and a range delete says that it has stopped. Their tokens name the earlier shards."""
+    kinds, fetch_page = ["--sharded"], calls._fetch_page
+
+    def convert(_: object = None) -> None:
+        if kinds:
+            command(cluster, "namespace", "convert", "paged", kinds.pop())
+            command(cluster, "namespace", "drop", "paged.old", "--yes")
+
+    def fetch_and_convert(*arguments: Any) -> Any:
+        arguments[1].limit = 2
+        response = yield from fetch_page(*arguments)
+        if arguments[1].count_only and response.next_page_token:
+            convert()
+        return response
+
+    command(cluster, "namespace", "create", "paged", "--pinned")
+    monkeypatch.setattr(calls, "_fetch_page", fetch_and_convert)
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="paged") as client:
+        client.batch([ops.put(key, b"") for key in KEYS])
+        assert (len(KEYS), []) == (client.count(), kinds)
+        kinds.append("--pinned")
+        with pytest.raises(AmbiguousResult, match="replaced"):
+            client.delete_range(prefix="key", progress=convert)
+    command(cluster, "namespace", "drop", "paged", "--yes")

@@ -32,7 +32,7 @@ from raftcache.client.model.ops import (
 from raftcache.client.model.options import Consistency
 from raftcache.client.model.results import Entry, Holder, LeaseInfo, Outcome, Pong, ShardMap, Value
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import RaftCacheError
+from raftcache.errors import NamespaceNotFound, RaftCacheError
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, lease_pb2, shard_map_pb2, types_pb2
 
@@ -150,7 +150,14 @@ def count(
     request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), allows_stale(core, consistency)
     found, last = 0, False
     while not last:
-        response = yield from _fetch_page(core, request, stale, timeout)
+        try:
+            response = yield from _fetch_page(core, request, stale, timeout)
+        except NamespaceNotFound:
+            if not request.page_token:
+                raise
+            # The namespace was flushed or converted since the first page.
+            found, request.page_token = 0, b""
+            continue
         found += response.count
         last = not request.page_token
     return found

@@ -32,6 +32,7 @@ from raftcache.gateway.fanout import (
     follow_split,
     owned_slots,
     page_of,
+    require_same_namespace,
     shards_in,
     shards_of_namespace,
 )
@@ -58,13 +59,13 @@ STEP_BYTES_MAX: Final = 1 << 20
 each replica verifies a record before it removes it.
 """
 
-_TOKEN_HEAD = Struct(">BH")
-"""The start of a `DeleteRange` token: its version and the number of unfinished shards. These shards follow, and then
-the next key of the first.
+_TOKEN_HEAD = Struct(">BHI")
+"""The start of a `DeleteRange` token: its version, the number of unfinished shards, and the namespace. The shards
+follow, and then the next key of the first.
 """
 _TOKEN_SHARD = Struct(">HHQ")
 """One unfinished shard in a `DeleteRange` token: its first slot, the end of its slots, and its revision when the range delete began."""
-_TOKEN_VERSION: Final = 2
+_TOKEN_VERSION: Final = 3
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
@@ -93,11 +94,10 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
         slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, namespace)}
         replies = yield dict.fromkeys(slots, replace(scan, limit=1, count_only=True))
         looks = {slots[shard]: page_of(reply) for shard, reply in replies.items()}
-        return _encode_step(
-            0, sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more), b""
-        )
+        left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
+        return _encode_step(0, left, b"", namespace=namespace)
 
-    left, start_key = _decode_token(request.token)
+    left, start_key = _decode_token(request.token, namespace)
     first_slots, as_of = left[0]
     # If the shard was split since the last step, its first child continues. The others begin at the start of the range.
     shards = shards_in(gateway, first_slots)
@@ -110,7 +110,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
         result = replies[shard].result
         assert isinstance(result, IncrementResult), f"a DeleteMany has the result {result}"
         deleted = result.value
-    return _encode_step(deleted, left if page.more else left[1:], page.next_key)
+    return _encode_step(deleted, left if page.more else left[1:], page.next_key, namespace=namespace)
 
 
 def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
@@ -216,29 +216,30 @@ class FanoutCall:
         self._gateway.node.submit(requests, self)
 
 
-def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_key: bytes) -> bytes:
+def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_key: bytes, *, namespace: int) -> bytes:
     """Returns the serialised response to one step of a range delete, which has removed `deleted` keys. If `shards` are
     left, its continuation token lists their slots and revisions, and `start_key`, the key at which the first of them continues.
     """
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
         listed = [_TOKEN_SHARD.pack(*slots, revision) for slots, revision in shards]
-        response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards)), *listed, start_key])
+        response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards), namespace), *listed, start_key])
     return response.SerializeToString()
 
 
-def _decode_token(token: bytes) -> tuple[list[tuple[SlotRange, Revision]], bytes]:
+def _decode_token(token: bytes, namespace: int) -> tuple[list[tuple[SlotRange, Revision]], bytes]:
     """Parses the continuation token that a client passes from one `DeleteRange` call to the next. Returns the
     slots of the unfinished shards, each with its revision when the delete began, and the key at which the first continues.
 
-    Raises: `InvalidRequest` if it is malformed.
+    Raises: `InvalidRequest` if it is malformed; `NamespaceNotFound` if it is not of `namespace`.
     """
     if len(token) >= _TOKEN_HEAD.size:
-        version, count = _TOKEN_HEAD.unpack_from(token)
+        version, count, issued_for = _TOKEN_HEAD.unpack_from(token)
         end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size
         if version == _TOKEN_VERSION and 0 < count <= SLOT_COUNT and end <= len(token) <= end + FOLDED_KEY_BYTES:
             items = _TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])
             shards = [((lo, hi), revision) for lo, hi, revision in items]
             if are_ascending([slots for slots, _ in shards]):
+                require_same_namespace(of_token=issued_for, current=namespace)
                 return shards, token[end:]
     raise InvalidRequest("DeleteRange did not issue this token: start again without one", metadata={"field": "token"})

@@ -32,6 +32,7 @@ from raftcache.gateway.fanout import (
     are_ascending,
     follow_split,
     owned_slots,
+    require_same_namespace,
     shards_in,
     shards_of_namespace,
 )
@@ -62,6 +63,7 @@ TOKEN_BYTES_MAX = 1 << 10
 
 _SCAN_TOKEN = 1
 _COUNT_TOKEN = 2
+_TOKEN_HEAD = struct.Struct("<BI")  # kind, namespace
 _TOKEN_ITEM = struct.Struct("<HHH")  # first slot, end of the slots, key bytes
 _ALL_SLOTS: Final = (0, SLOT_COUNT)
 
@@ -79,6 +81,7 @@ class ScanCall:
         self._respond = respond
         self._request = kv_pb2.ScanRequest()
         self._deadline_ns = 0
+        self._namespace = 0
         self._scope: SlotRange = _ALL_SLOTS
         """The slots whose keys a listing returns: those of the shard that the request names, or all."""
         self._slots: dict[ShardId, SlotRange] = {}
@@ -111,7 +114,7 @@ class ScanCall:
         self._limit = min(request.limit or limits.scan_entries_max, limits.scan_entries_max)
         self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
         self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
-        namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
+        namespace = self._namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
         self._deadline_ns = deadline_ns
         try:
             start_keys = self._start_keys(namespace)
@@ -200,7 +203,7 @@ class ScanCall:
         """Returns the shards to scan and the stored key at which each starts, according to the request and its page
         token.
 
-        Raises: `InvalidRequest` if the token does not fit; `OutdatedMap`; `WrongShard` for an unknown shard.
+        Raises: `InvalidRequest` or `NamespaceNotFound` if the token does not fit; `OutdatedMap`; `WrongShard` for an unknown shard.
         """
         gateway, request = self._gateway, self._request
         first, end = stored_range(request.lo, request.hi or None)
@@ -211,7 +214,7 @@ class ScanCall:
             slots = gateway.routes.slots_of(client_shard(gateway, request.shard, may_be_closed=True))
             self._scope = _ALL_SLOTS if slots is None else slots
             return dict.fromkeys(shards_in(gateway, self._scope), first)
-        kind, start_keys = _decode_token(request.page_token)
+        kind, issued_for, start_keys = _decode_token(request.page_token)
         if (kind == _COUNT_TOKEN) != request.count_only:
             raise _bad_token("it belongs to a scan with another `count_only`")
         if any(lo < first or (end and lo >= end) for lo in start_keys.values()):
@@ -223,6 +226,7 @@ class ScanCall:
             raise _bad_token("it belongs to a scan of other shards")
         if kind == _SCAN_TOKEN and not is_named:
             return dict.fromkeys(shards_of_namespace(gateway, namespace), start_keys[ranges[0]])
+        require_same_namespace(of_token=issued_for, current=namespace)
         self._scope = ranges[0]
         return {shard: key for part, key in start_keys.items() for shard in shards_in(gateway, part)}
 
@@ -241,7 +245,9 @@ class ScanCall:
         if request.count_only:
             response.count = sum(page.count for _, page in pages)
             response.next_page_token = _encode_token(
-                _COUNT_TOKEN, {self._slots[shard]: page.next_key for shard, page in pages if page.more}
+                _COUNT_TOKEN,
+                {self._slots[shard]: page.next_key for shard, page in pages if page.more},
+                namespace=self._namespace,
             )
         else:
             free_bytes = self._response_bytes_max - response.ByteSize() - TOKEN_BYTES_MAX
@@ -249,7 +255,9 @@ class ScanCall:
             for entry in entries:
                 fill_entry(response.entries.add(), entry)
             response.count = len(entries)
-            response.next_page_token = _encode_token(_SCAN_TOKEN, {self._scope: next_key} if next_key else {})
+            response.next_page_token = _encode_token(
+                _SCAN_TOKEN, {self._scope: next_key} if next_key else {}, namespace=self._namespace
+            )
         return response.SerializeToString()
 
 
@@ -296,25 +304,25 @@ def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> Shard
     return shard
 
 
-def _encode_token(kind: int, start_keys: dict[SlotRange, bytes]) -> bytes:
+def _encode_token(kind: int, start_keys: dict[SlotRange, bytes], *, namespace: int) -> bytes:
     """Returns the page token with which a client continues a scan: the byte `kind`, which tells a listing from a count,
-    and then each range of slots with the key at which it continues. It is empty if `start_keys` is, which ends the scan.
+    `namespace`, and each range of slots with its start key. It is empty if `start_keys` is, which ends the scan.
     """
     if not start_keys:
         return b""
     parts = [_TOKEN_ITEM.pack(slots[0], slots[1], len(key)) + key for slots, key in sorted(start_keys.items())]
-    return bytes([kind]) + b"".join(parts)
+    return _TOKEN_HEAD.pack(kind, namespace) + b"".join(parts)
 
 
-def _decode_token(token: bytes) -> tuple[int, dict[SlotRange, bytes]]:
+def _decode_token(token: bytes) -> tuple[int, int, dict[SlotRange, bytes]]:
     """Parses the page token with which a client continues a scan. Returns whether it belongs to a listing or a count
-    (`_SCAN_TOKEN` or `_COUNT_TOKEN`), and the keys at which to continue, by ascending range of slots.
+    (`_SCAN_TOKEN` or `_COUNT_TOKEN`), its namespace, and the keys at which to continue, by ascending range of slots.
 
     Raises: `InvalidRequest` if it is malformed.
     """
     ranges: list[SlotRange] = []
     keys: list[bytes] = []
-    at = 1
+    at = _TOKEN_HEAD.size
     while at < len(token) and len(ranges) <= SLOT_COUNT:
         if at + _TOKEN_ITEM.size > len(token):
             raise _bad_token("it is cut short")
@@ -327,7 +335,8 @@ def _decode_token(token: bytes) -> tuple[int, dict[SlotRange, bytes]]:
     fits_kind = len(ranges) == 1 if token[0] == _SCAN_TOKEN else token[0] == _COUNT_TOKEN
     if not (ranges and fits_kind and are_ascending(ranges)):
         raise _bad_token("this release did not issue it")
-    return token[0], dict(zip(ranges, keys, strict=True))
+    kind, namespace = _TOKEN_HEAD.unpack_from(token)
+    return kind, namespace, dict(zip(ranges, keys, strict=True))
 
 
 def _bad_token(why: str) -> RaftCacheError:

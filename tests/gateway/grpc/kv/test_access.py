@@ -362,7 +362,7 @@ def test_a_forged_page_token_leads_to_no_foreign_key(start: bytes, count_only: b
     ada = Scene().ada
 
     def page(key: bytes) -> bytes | ErrorStatus:
-        token = struct.pack("<BHHH", 2 if count_only else 1, 0, SLOT_COUNT, len(key)) + key
+        token = struct.pack("<BIHHH", 2 if count_only else 1, 0, 0, SLOT_COUNT, len(key)) + key
         return ada.answer("Scan", kv_pb2.ScanRequest(page_token=token, count_only=count_only))
 
     assert isinstance(page(start), bytes)
@@ -418,7 +418,7 @@ def test_a_range_delete_stays_in_its_range_whatever_its_token_says() -> None:
     deleted = 0
     for start in (b"m;", b"\xfe", b""):
         for slots in scene.ada.node.owners.values():
-            token = struct.pack(">BHHHQ", 2, 1, *slots, 1 << 60) + start
+            token = struct.pack(">BHIHHQ", 3, 1, 0, *slots, 1 << 60) + start
             step: Any = scene.ada.reply("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"m:", hi=b"m;", token=token))
             deleted += step.deleted
     assert 40 == deleted

@@ -137,7 +137,7 @@ def test_a_failed_step_is_repeated_through_another_gateway() -> None:
     "fields",
     [
         {},
-        *({"lo": b"a", "token": token} for token in (b"\2", b"\2\0\0", b"\2\0\1x", b"\2\0\1" + bytes(12))),
+        *({"lo": b"a", "token": token} for token in (b"\3", b"\3" + bytes(6), b"\3\0\1xxxxx", b"\3\0\1" + bytes(16))),
     ],
 )
 def test_a_bad_range_delete_reaches_no_shard(fields: dict[str, Any]) -> None:

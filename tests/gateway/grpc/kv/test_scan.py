@@ -133,7 +133,7 @@ def test_the_consistency_of_a_scan_reaches_every_shard() -> None:
 
 
 @pytest.mark.parametrize(
-    "token", [b"x", b"\x01", b"\x01\x00", b"\x01\x00\x00\x00\x00\x05\x00ab", b"\x02\x00\x00\x00\x00\x01\x00a"]
+    "token", [b"x", b"\x01", b"\x01" + bytes(5), b"\x01" + bytes(8) + b"\x05\x00ab", b"\x02" + bytes(8) + b"\x01\x00a"]
 )
 def test_tokens_that_fit_no_scan_are_refused(token: bytes) -> None:
     """A page token that is truncated, made up or from another scan is a bad request."""
