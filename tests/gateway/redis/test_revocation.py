@@ -79,6 +79,29 @@ def test_a_command_that_has_arrived_during_a_pause_waits_for_the_missed_revocati
     assert str(wire.replies(1)[0]).startswith("NOPERM")
 
 
+@pytest.mark.parametrize("is_revoked", [True, False])
+@pytest.mark.parametrize("command", ["BLPOP m:a 0", "SUBSCRIBE __keyspace@0__:m:a"])
+def test_a_waiting_client_gets_nothing_before_the_missed_revocation(command: str, is_revoked: bool) -> None:
+    """A paused node may hear of a later write first. A client that has kept its rights misses nothing."""
+    servers = SecuredServers()
+    wire, writer = servers.signed_in("ada", prefix_role(b"m:")), servers.signed_in("root")
+    writer.pipeline("CONFIG SET notify-keyspace-events KA", "GET m:a")
+    wire.send(command)
+    for _ in range(5):
+        servers.tick()
+    wire.received.clear()
+    writer.connection.client.start_command([b"RPUSH", b"m:a", b"x"], servers.nodes[1].clock.monotonic_ns())
+    servers.authorizer.hold_from(1)
+    for _ in range(3):
+        servers.tick()
+    if is_revoked:
+        servers.auth.set_roles("ada", prefix_role(b"other:"))
+    servers.authorizer.hold_from(0)
+    for _ in range(5):
+        servers.tick()
+    assert is_revoked != wire.received.startswith(b"*")
+
+
 def test_a_waiting_command_outlasts_a_table_that_has_expired() -> None:
     """Its user has lost no right, so it must not get NOPERM, which clients never retry."""
     servers = SecuredServers(3)

@@ -113,9 +113,9 @@ class WatchStream:
     @property
     def accepts_events(self) -> bool:
         """Returns whether the stream accepts more events, which it does unless its send buffer is full, it is
-        ending, or its client's password is being checked.
+        ending, or its client's rights are being checked.
         """
-        return not (self._full or self._finished or self._refusal is not None or self._subscription.checking_password)
+        return not (self._full or self._finished or self._refusal is not None or self._subscription.is_waiting())
 
     def receive(self, messages: list[bytes]) -> None:
         """Handles the client's serialised `WatchRequest` messages. An invalid one ends the stream."""

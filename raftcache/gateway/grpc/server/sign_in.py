@@ -97,7 +97,7 @@ class RightsSubscription:
         """Subscribes to `authorizer`, and calls `on_change` whenever the rights of `login` may have changed, until
         `close`. If its password must be checked first, `on_change` is called after that check.
         """
-        self.checking_password = False
+        self._checking_password = False
         """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
         self._authorizer = authorizer
         self._login = login
@@ -112,14 +112,20 @@ class RightsSubscription:
         self._on_change = None
         self._authorizer.unsubscribe(self._subscriber)
 
+    def is_waiting(self) -> bool:
+        """Returns whether the client's rights are unknown until `on_change`, after a password check or a pause."""
+        if self._authorizer.check_hold():
+            self._on_announced()
+        return self._checking_password
+
     def _on_announced(self) -> None:
         """Calls `on_change` unless the client has the same permissions as before, after a check of its password if
         one is needed.
         """
-        if self.checking_password:
+        if self._checking_password:
             return
         if self._permissions is None or self._usable_permissions() is not self._permissions:
-            self.checking_password = True
+            self._checking_password = True
             self._authorizer.when_ready(self._login, self._on_ready)
 
     def _usable_permissions(self) -> Permissions | None:
@@ -129,7 +135,7 @@ class RightsSubscription:
 
     def _on_ready(self) -> None:
         """Calls `on_change`, unless the subscription was closed while it waited for a password check."""
-        self.checking_password, self._permissions = False, self._usable_permissions()
+        self._checking_password, self._permissions = False, self._usable_permissions()
         on_change = self._on_change
         if on_change is not None:
             on_change()

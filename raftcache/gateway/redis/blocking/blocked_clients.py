@@ -151,7 +151,7 @@ class _Blocked(BlockingCommand):
         self.check_rights()
         if self.client.blocking is not self:
             return
-        if self.client.access.usable:
+        if self.client.access.usable and not self._owner.env.gateway.authorizer.check_hold():
             self.try_once()
         else:
             self._owner.back_off(self)

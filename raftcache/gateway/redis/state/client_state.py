@@ -166,6 +166,7 @@ class ClientState:
 
         If the client's rights may have changed, the message waits in `withheld` to be checked again.
         """
+        self.env.gateway.authorizer.check_hold()
         if self.withheld or not self.access.is_current():
             self.withheld.append((namespace, name, data))
             self.charge(len(data))

@@ -465,6 +465,19 @@ def test_a_watcher_ends_when_its_user_loses_any_of_its_keys() -> None:
     assert ([[], [], [b"m:1"]], []) == ([stream.keys(watch_id) for watch_id in range(3)], stream.finished)
 
 
+def test_a_watch_on_a_paused_node_waits_for_the_missed_revocation() -> None:
+    """The node may hear of a later write first. A watcher that has kept its rights misses nothing."""
+    scene = Scene()
+    nodes, stream = watch_stream(scene)
+    stream.watch(0, prefix=b"b:").watch(1, prefix=b"m:")
+    scene.gateway.authorizer.hold_from(1)
+    scene.clock.advance_ms(1)
+    put_all(nodes, [b"b:1", b"m:1"])
+    scene.auth.set_roles("ada", prefix_role(b"m:"))
+    scene.gateway.authorizer.hold_from(0)
+    assert [[], [b"m:1"]] == [stream.keys(0), stream.keys(1)]
+
+
 @SIGN_OUTS
 def test_a_watch_stream_ends_when_its_user_is_signed_out(sign_out: Any, reason: str) -> None:
     """All watchers end with a position to resume from, however many they are, and then the stream does."""
