@@ -19,6 +19,7 @@ from zlib import crc32
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.fair_queue import FairQueue
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -38,7 +39,7 @@ this node may have stalled.
 SETTLE_MS: Final = 2 * POLL_INTERVAL_MS
 """How long after a change of this node's slots other nodes may still give clients the old ones."""
 SCAN_CURSORS_MAX: Final = 16_384
-"""The most SCAN cursors of cluster clients that a node remembers, at about 300 bytes each. A running scan has two."""
+"""The most SCAN cursors of cluster clients that a node remembers, at about 500 bytes each. A running scan has two."""
 
 
 @dataclass(slots=True)
@@ -61,24 +62,31 @@ class ScanCursors:
 
     def __init__(self, now_ms: int) -> None:
         self._positions: dict[tuple[int, int], ScanPosition] = {}
-        """The positions by user id and cursor, oldest first."""
+        """The positions by user id and cursor."""
+        self._by_user: FairQueue[tuple[int, int]] = FairQueue()
         self._last = now_ms * 1000
         """The newest cursor. It starts from the time, so that no cursor from before a restart is mistaken for a new one."""
 
     def add(self, user: int, position: ScanPosition) -> int:
-        """Returns a new cursor for `position`, and forgets the oldest beyond `SCAN_CURSORS_MAX`."""
+        """Returns a new cursor for `position`. Beyond `SCAN_CURSORS_MAX`, the user with the most loses its oldest."""
         if len(self._positions) >= SCAN_CURSORS_MAX:
-            del self._positions[next(iter(self._positions))]
+            self._forget(self._by_user.oldest_of_largest_group())
         self._last += 1
         self._positions[user, self._last] = position
+        self._by_user.add((user, self._last), str(user))
         return self._last
 
     def use(self, user: int, cursor: int) -> ScanPosition | None:
         """Returns what the user's `cursor` stands for, or None if it is unknown."""
         found = self._positions.get((user, cursor))
         if found is not None:
-            self._positions.pop((user, found.previous), None)
+            self._forget((user, found.previous))
         return found
+
+    def _forget(self, user_and_cursor: tuple[int, int]) -> None:
+        """Removes a cursor if it is known."""
+        self._positions.pop(user_and_cursor, None)
+        self._by_user.discard(user_and_cursor)
 
 
 class TopologyNode:

@@ -4,6 +4,7 @@ import pytest
 
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.gateway.redis.state.topology import SCAN_CURSORS_MAX, ScanCursors, ScanPosition
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.redis_servers import RedisServers, Wire, opened
@@ -137,3 +138,11 @@ def test_nodes_that_disagree_about_the_masters_count_no_keys() -> None:
     servers.nodes.cut(servers.nodes[1], servers.nodes[3])
     assert ports(confused)[0][0] != ports(stand_in)[0][0]
     assert str(stand_in.call("DBSIZE")).startswith("TRYAGAIN")
+
+
+def test_abandoned_scans_displace_no_cursor_of_another_user() -> None:
+    """The user with the most cursors loses its oldest."""
+    cursors, position = ScanCursors(0), ScanPosition(1, 1, 0)
+    modest = cursors.add(1, position)
+    abandoned = [cursors.add(2, position) for _ in range(SCAN_CURSORS_MAX)]
+    assert (position, None) == (cursors.use(1, modest), cursors.use(2, abandoned[0]))
