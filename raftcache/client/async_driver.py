@@ -7,8 +7,9 @@ therefore runs in a task of its own.
 
 import asyncio
 import os
+import sys
 from collections.abc import Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, TypeVar, cast
 
 from raftcache.client.flows.failure import attempt_timed_out
@@ -175,8 +176,10 @@ async def _await_shielded(task: asyncio.Task[T]) -> T:
         task.add_done_callback(lambda _: task.cancelled() or task.exception())
         loop = task.get_loop()
         deadline = loop.time() + LINGER_SECONDS
+        # Without its own shield, AnyIO would cancel the wait again in every iteration of the event loop.
+        anyio = sys.modules.get("anyio")
         while not task.done() and loop.time() < deadline:
-            with suppress(asyncio.CancelledError):
+            with suppress(asyncio.CancelledError), anyio.CancelScope(shield=True) if anyio else nullcontext():
                 await asyncio.wait([task], timeout=deadline - loop.time())
         raise
     return task.result()

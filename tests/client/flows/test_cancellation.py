@@ -93,3 +93,22 @@ async def test_a_cancelled_task_closes_all_that_it_has_opened(rc: AsyncClient, c
             await watch.get()
     assert (True, tasks) == (own._current_driver().transport._closed, asyncio.all_tasks())
     assert await rc.lock_holder(name) is None
+
+
+async def test_a_cancelled_task_sleeps_while_it_waits_for_its_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """AnyIO would otherwise cancel it again in every iteration of the event loop, which takes a whole core."""
+    monkeypatch.setattr(async_driver, "LINGER_SECONDS", TIMEOUT_SECONDS)
+    caller = asyncio.current_task()
+    assert caller is not None
+
+    async def count_cancellations() -> int:
+        for _ in range(100):
+            await asyncio.sleep(0)
+        return caller.cancelling()
+
+    async with asyncio.TaskGroup() as tasks:
+        cleanup = tasks.create_task(count_cancellations())
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            await async_driver._await_shielded(cleanup)
+        assert (1, True) == (cleanup.result(), scope.cancelled_caught)
