@@ -456,7 +456,7 @@ class NodeProcess:
                 node,
                 self._access.authorizer,
                 metrics=lambda accept: render(telemetry.metrics.registry, accept),
-                readiness=lambda: readiness_checks(node, draining=self._draining),
+                readiness=lambda: readiness_checks(node, draining=self._draining, users=self._access.authorizer.state),
             )
 
         admin = AdminHttpServer(load, self._certificates, on_refused=telemetry.client_refused)
@@ -502,7 +502,7 @@ class NodeProcess:
         until the node is told to stop.
         """
         while not self._stopping.is_set():
-            checks = readiness_checks(node, draining=self._draining)
+            checks = readiness_checks(node, draining=self._draining, users=self._access.authorizer.state)
             health.set(serving=is_serving(checks), ready=all(check.ok for check in checks))
             await self._update_shared_listeners(node, shared)
             with contextlib.suppress(TimeoutError):

@@ -14,6 +14,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync
+from raftcache.server.http.readiness import is_serving, readiness_checks
 from raftcache.server.node_files import was_closed_before_quarantine
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.storage.quarantine import quarantine
@@ -238,3 +239,16 @@ def test_an_empty_node_does_not_call_valid_credentials_wrong() -> None:
     assert "UNAUTHENTICATED" == cluster.outcome(b"") == cluster.outcome(b"a wrong bootstrap token")
     join(cluster.nodes, empty, cluster.nodes.lead(CATALOG_SHARD))
     assert "ok" == cluster.outcome()
+
+
+def test_node_that_refuses_all_users_fails_the_health_check() -> None:
+    """It reaches the shards, but load balancers must avoid it until the catalog has confirmed its users."""
+    cluster = Cluster()
+    cluster.change(cluster.table)
+    cluster.wait_ms(500)
+    cluster.restart(lambda: None)
+    cluster.nodes.tick(2)
+    for expected in (("UNAVAILABLE", False), ("ok", True)):
+        checks = readiness_checks(cluster.outer.server, draining=False, users=cluster.authorizer.state)
+        assert expected == (cluster.outcome(), is_serving(checks))
+        cluster.wait_ms(1000)

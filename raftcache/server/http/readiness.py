@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from raftcache.auth.authorizer import TableState
 from raftcache.catalog.changes.node_replacement import is_replacing_in_place
 from raftcache.node.node import Node
 from raftcache.telemetry.events import redact_keys
@@ -36,12 +37,12 @@ def is_serving(checks: list[ReadinessCheck]) -> bool:
     """Returns whether a node with these checks passes the standard gRPC health check. That asks for less than readiness,
     because a node forwards the requests that its own replicas cannot serve.
     """
-    return all(check.ok for check in checks if check.name in ("cluster", "draining", "peers"))
+    return all(check.ok for check in checks if check.name in ("cluster", "draining", "peers", "users"))
 
 
-def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
+def readiness_checks(node: Node, *, draining: bool, users: TableState = TableState.CURRENT) -> list[ReadinessCheck]:
     """Returns the readiness checks of a node. It is ready when it belongs to a cluster, is neither draining nor cut
-    off, and every local replica works, has a state, knows a leader and has caught up.
+    off, can rely on its copy of the `users`, and every local replica works, has a state, knows a leader and has caught up.
     """
     engine, outside = node.engine, node.not_member_reason()
     found = [
@@ -52,6 +53,8 @@ def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
         return found
     cut_off = engine.registry.is_cut_off()
     found.append(ReadinessCheck("peers", not cut_off, "cut off from the other nodes" if cut_off else ""))
+    if users is not TableState.CURRENT:
+        found.append(ReadinessCheck("users", False, "the catalog (shard 0) has not confirmed its users and roles"))
     stopped = [f"shard {shard}: {redact_keys(reason)}" for shard, reason in engine.lifecycle.not_serving()]
     leaderless = ", ".join(map(str, engine.lifecycle.leaderless()))
     found.append(ReadinessCheck("replicas", not stopped, "; ".join(stopped)))
