@@ -50,7 +50,7 @@ from raftcache.gateway.redis.lua.speculation import (
 )
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
-from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
 from raftcache.node.relay import Relay
 from raftcache.statemachine.model.limits import KvLimits
@@ -218,8 +218,8 @@ class ScriptCommands:
         self._cache = ScriptCache()
         self._decoded_rights: dict[bytes, KeyRights] = {}
         """A cache of the rights that other nodes have recently sent along with scripts, by their encoding."""
-        self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._on_loaded))
-        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._on_flushed))
+        self._loads = Broadcast(gateway, relay, b"redis.script_load", self._on_loaded)
+        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", self._on_flushed)
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
         """Returns the definitions of the scripting commands for the command table."""

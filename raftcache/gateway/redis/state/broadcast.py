@@ -15,19 +15,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NodeId
-from raftcache.node.relay import Relay, RelayCallback
-
-BroadcastHandler = Callable[[bytes, RelayCallback], None]
-"""A function that handles a broadcast message on one node. It calls its second argument once with the response, now or
-later.
-"""
-
-
-def sync_handler(response: Callable[[bytes], bytes]) -> BroadcastHandler:
-    """Adapts the function `response`, which takes a message from another node and returns the answer, to the form that
-    a broadcast needs, in which the answer goes to a callback.
-    """
-    return lambda message, done: done(response(message))
+from raftcache.node.relay import Relay
 
 
 class Broadcast:
@@ -36,12 +24,10 @@ class Broadcast:
     """
 
     def __init__(
-        self, gateway: Gateway, relay: Relay, topic: bytes, handler: BroadcastHandler, timeout_ms: int = 2_000
+        self, gateway: Gateway, relay: Relay, topic: bytes, handler: Callable[[bytes], bytes], timeout_ms: int = 2_000
     ) -> None:
-        """Sets up one kind of message to all nodes, named `topic`, and registers `handler` to answer those that reach
-        this node. `relay` carries the messages between nodes.
-
-        `timeout_ms` is how long `send` waits for a node; the default is well below clients' timeouts of 5 s.
+        """`handler` returns this node's response to a message. `timeout_ms` is how long `send` waits for a node; the
+        default is well below clients' timeouts of 5 s.
         """
         self._gateway = gateway
         self._relay = relay
@@ -49,7 +35,7 @@ class Broadcast:
         self._timeout_ns = timeout_ms * NS_PER_MS
         self._silent: set[NodeId] = set()
         """The nodes for which a message has timed out, and which have not responded since."""
-        relay.handlers[topic] = handler
+        relay.handlers[topic] = lambda message, done: done(handler(message))
 
     def send(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
         """Sends `message` to every node, this one included, and calls `done` once with the responses by node id.

@@ -17,7 +17,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -71,7 +71,7 @@ class KeyspaceNotifier:
         self._pubsub = pubsub
         self._databases = databases
         self._connected = connected
-        self._flag_changes = Broadcast(env.gateway, env.relay, b"redis.events", sync_handler(self._on_flags_changed))
+        self._flag_changes = Broadcast(env.gateway, env.relay, b"redis.events", self._on_flags_changed)
         self._queued_bytes = 0
         self._active = False
         """Whether the watcher is needed, and `_maintain_watcher` therefore runs periodically."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.node.relay import Relay
 
 THRESHOLD: Final = "slowlog-log-slower-than"
@@ -65,7 +65,7 @@ class SlowLog:
         """Redis' setting `slowlog-max-len`: the most entries that the slow log keeps."""
         self._clock = gateway.clock
         self._next_id = 0
-        self._changes = Broadcast(gateway, relay, b"redis.slow_log", sync_handler(self._on_setting_changed))
+        self._changes = Broadcast(gateway, relay, b"redis.slow_log", self._on_setting_changed)
         self._set(THRESHOLD, threshold_us)
         self._set(LENGTH, 128)
 

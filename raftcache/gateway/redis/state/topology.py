@@ -20,7 +20,7 @@ from zlib import crc32
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.fair_queue import FairQueue
-from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.routes import RoutingTable, ShardRoute
@@ -153,9 +153,7 @@ class RedisTopology:
         self._slot_owners: Sequence[ShardId] = ()
         """The shard of each slot at the end of the last poll."""
         self._waiting: list[Callable[[], None]] = []
-        self._poll = Broadcast(
-            env.gateway, env.relay, b"redis.topology", sync_handler(self._describe_self), POLL_INTERVAL_MS
-        )
+        self._poll = Broadcast(env.gateway, env.relay, b"redis.topology", self._describe_self, POLL_INTERVAL_MS)
 
     def advertise(self, address: str) -> None:
         """Announces that this node serves Redis Cluster clients at `address`, and starts polling the other nodes for
