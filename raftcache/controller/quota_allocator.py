@@ -33,7 +33,7 @@ from raftcache.shard.cache.namespace_usage import (
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, ReplySink, Request
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NodeNamespaceUsage
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, EncodedReplicaUsage
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
 from raftcache.statemachine.model.watch_position import SlotRanges
@@ -131,7 +131,7 @@ class QuotaAllocator:
             self._env.rpc.call(node, NAMESPACE_USAGE, True, on_reply, deadline_ns)
         self._maybe_end_round(round_)
 
-    def _on_reply(self, round_: UsageRound, node: NodeId, usage: NodeNamespaceUsage | RaftCacheError) -> None:
+    def _on_reply(self, round_: UsageRound, node: NodeId, usage: list[EncodedReplicaUsage] | RaftCacheError) -> None:
         """Adds one node's report of its shards' namespace usage to the running round of quota allocation, and ends the
         round if it is complete. An error counts as a response without reports.
         """

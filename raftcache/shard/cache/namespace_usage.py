@@ -6,7 +6,7 @@ from typing import Final
 from raftcache.clock import Clock
 from raftcache.ids import ShardId
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.rpc.messages import EncodedReplicaUsage, NodeNamespaceUsage
+from raftcache.shard.rpc.messages import EncodedReplicaUsage
 from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare, read_allocation
 
 WANTED_FOR_MS: Final = 10_000
@@ -41,7 +41,7 @@ class ReplicaUsageReport:
     """The usage of each namespace, by namespace number."""
 
 
-def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> NodeNamespaceUsage:
+def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> list[EncodedReplicaUsage]:
     """Returns the size and the eviction counts of each namespace at this node's replicas, for quota allocation
     and statistics. It covers the replicas that own hash slots, or with `leaders_only` just the leaders among them.
     """
@@ -60,7 +60,7 @@ def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> N
             replicas.append(
                 EncodedReplicaUsage(replica.shard, machine.applied_index, namespaces.allocation.encode(), rows)
             )
-    return NodeNamespaceUsage(replicas)
+    return replicas
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
@@ -72,14 +72,14 @@ def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]
     return [used.record_bytes, used.keys, of.evictions, of.expirations, *wanted, int(of.exhausted), of.changes]
 
 
-def read_reports(usage: NodeNamespaceUsage) -> list[ReplicaUsageReport]:
+def read_reports(usage: list[EncodedReplicaUsage]) -> list[ReplicaUsageReport]:
     """Decodes a node's response about namespace usage into one report per replica, with the size, quota and counters of
     each namespace.
 
     Raises: `ValueError`, `TypeError` or `struct.error` if a report is malformed.
     """
     reports = []
-    for replica in usage.replicas:
+    for replica in usage:
         allocation, _ = read_allocation(replica.allocation, 0)
         pairs = zip(allocation.shares, replica.counters, strict=True)
         namespaces = {share.namespace.number: ReplicaNamespaceUsage(share, *row) for share, row in pairs}

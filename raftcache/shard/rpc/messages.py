@@ -181,12 +181,6 @@ class EncodedReplicaUsage(Struct, array_like=True):
     """For each namespace of the allocation, the numbers of a `ReplicaNamespaceUsage` in the order of its fields."""
 
 
-class NodeNamespaceUsage(Struct):
-    """How much of each namespace the replicas on one node hold."""
-
-    replicas: list[EncodedReplicaUsage]
-
-
 class SuspendedPart(Struct):
     """The state in which a namespace was suspended in one shard."""
 
@@ -203,7 +197,7 @@ ADOPT_NAMESPACES: Final = Rpc(110, int, AdoptingShards | None, timeout_ms=1000)
 """Makes the receiver fetch the list of namespaces of this epoch from the sender, and propose it to the shards that it
 leads. Returns its replicas that have applied the list, or None if the node itself still lacks it.
 """
-NAMESPACE_USAGE: Final = Rpc(14, bool, NodeNamespaceUsage, timeout_ms=1500)
+NAMESPACE_USAGE: Final = Rpc(14, bool, list[EncodedReplicaUsage], timeout_ms=1500)
 """Returns the namespace usage of the receiver's replicas. If the request is True, only leaders are included."""
 NAMESPACE_LOOKUPS: Final = Rpc(121, None, dict[int, tuple[int, int]], timeout_ms=1500)
 """Returns the hits and the misses that the receiver has counted since it started, by namespace number."""
