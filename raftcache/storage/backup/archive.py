@@ -160,8 +160,7 @@ class BackupArchive:
         finished.check_slots(path=self.url)
         if finished != manifest:
             # The manifest must stop naming these parts before they are removed.
-            manifest.shards = finished.shards
-            self._write(MANIFEST, manifest.encode())
+            self.discard_shards(manifest, manifest.shards.keys() - finished.shards.keys())
         with _as_archive_error(self.url):
             sizes = {Path(file["name"]).name: file["size"] for file in self._files.ls(self._directory, detail=True)}
             for part in manifest.parts:
