@@ -1708,7 +1708,7 @@ def transfer_clears_all_slots(patch: Patches) -> None:
 
 @_bug("a split closes a shard whose keys are cached", "its children know of no copies", "caches splits")
 def split_without_recall(patch: Patches) -> None:
-    patch.set(ClientCacheHub, "suspend", lambda self, replica: True)
+    patch.set(ClientCacheHub, "pause_caching", lambda self, replica: True)
     _recall_nothing_for(patch, CloseShard)
 
 

@@ -193,7 +193,7 @@ class Evictor:
         progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)
         if keys and not (keys := self._without_cached(replica, namespace, keys)):
             if behind and progress.awaits_caches:
-                self._caches.suspend_namespace(namespace)
+                self._caches.pause_namespace_caching(namespace)
             progress.awaits_caches = True
             return False
         progress.awaits_caches = False

@@ -19,8 +19,10 @@ from raftcache.time_budget import WorkBudget
 
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
-NAMESPACE_SUSPENSION_NS: Final[int] = 15_000 * MS
-"""How long clients may cache no key of a namespace after `suspend_namespace` has told them to drop all."""
+NAMESPACE_PAUSE_NS: Final[int] = 15_000 * MS
+"""How long clients may cache no key of a namespace whose copies have held up its eviction. It is five times the longest
+delegation, so that eviction has most of that time to catch up even if a client does not respond.
+"""
 FETCH_BYTES_PER_TURN: Final = 1 << 20
 """The work that a node may spend on caching clients in one event-loop iteration: 256 small keys, or a large value."""
 
@@ -59,7 +61,7 @@ class ClientCacheHub:
         self._lifecycle = lifecycle
         self._on_keys_read = on_keys_read
         self._budget = WorkBudget(self._clock, FETCH_BYTES_PER_TURN)
-        self._suspended_until_ns: dict[int, int] = {}
+        self._paused_until_ns: dict[int, int] = {}
         """Until when this node's clients may cache no key of a namespace, by the number of the namespace."""
         self._busy: dict[CacheLeader, None] = {}
         self._to_flush: dict[CachingClient, None] = {}
@@ -104,7 +106,7 @@ class ClientCacheHub:
         replica, now_ns = self._context.registry.local(delegation.shard), self._clock.monotonic_ns()
         if replica is None or replica.shard == CATALOG_SHARD or not (replica.is_clock_synced and replica.is_open):
             reason = "unavailable"
-        elif delegation.namespace in self._suspended_until_ns:
+        elif delegation.namespace in self._paused_until_ns:
             reason = "written"
         else:
             reason = (self.leader_of(replica) or self._add_leader(replica, now_ns)).admit(delegation, now_ns)
@@ -157,21 +159,21 @@ class ClientCacheHub:
         leader = self.leaders.get(replica.shard)
         return leader if leader is not None and leader.is_current else None
 
-    def suspend(self, replica: Replica) -> bool:
+    def pause_caching(self, replica: Replica) -> bool:
         """Asks all clients to drop their cached keys of the shard that `replica` leads, and lets them cache none for a
         while. Returns True once no client can have any. Call it repeatedly until then.
         """
         now_ns = self._clock.monotonic_ns()
         if not replica.is_clock_synced:
             return False
-        return (self.leader_of(replica) or self._add_leader(replica, now_ns)).suspend(now_ns)
+        return (self.leader_of(replica) or self._add_leader(replica, now_ns)).pause_caching(now_ns)
 
-    def suspend_namespace(self, namespace: int) -> None:
+    def pause_namespace_caching(self, namespace: int) -> None:
         """Asks all clients of this node to drop their cached keys of `namespace`, and lets them cache none for
-        `NAMESPACE_SUSPENSION_NS`.
+        `NAMESPACE_PAUSE_NS`.
         """
         now_ns = self._clock.monotonic_ns()
-        self._suspended_until_ns[namespace] = now_ns + NAMESPACE_SUSPENSION_NS
+        self._paused_until_ns[namespace] = now_ns + NAMESPACE_PAUSE_NS
         for leader in self.leaders.values():
             for delegation in [each for each in leader.copies.delegations.values() if each.namespace == namespace]:
                 leader.copies.end(delegation, "written", now_ns)
@@ -219,7 +221,7 @@ class ClientCacheHub:
     def tick(self) -> None:
         """Runs the timers of the leaders whose keys clients cache, and forgets the leaders and clients that are gone."""
         now_ns, self.totals.recalls_in_tick = self._clock.monotonic_ns(), 0
-        self._suspended_until_ns = {each: until for each, until in self._suspended_until_ns.items() if until > now_ns}
+        self._paused_until_ns = {each: until for each, until in self._paused_until_ns.items() if until > now_ns}
         for leader in list(self.leaders.values()):
             if leader.is_current and not leader.is_unused:
                 leader.tick(now_ns)

@@ -54,7 +54,7 @@ FETCH_WORK_BYTES: Final = 4096
 """What one request to cache a key costs in the work budget of an event-loop iteration, besides its value."""
 SHRINK_EVERY_NS: Final[int] = 60_000 * MS
 """How often a leader removes the slots in which clients cache nothing from the replicated list of cached slots."""
-SUSPENSION_NS: Final[int] = 2_000 * MS
+CACHING_PAUSE_NS: Final[int] = 2_000 * MS
 """How long clients may cache no key of a shard after they were told to drop all for a split or a leader transfer."""
 TRANSFER_WAIT_NS: Final[int] = 200 * MS
 """How long a leader transfer waits for clients to drop their copies, and then again for the log to record that."""
@@ -126,7 +126,7 @@ class CacheLeader:
         self._record_at_ns = 0
         """The replicated list of cached slots does not grow before this time, to log at most one entry per tick."""
         self._shrink_at_ns = elected_ns + SHRINK_EVERY_NS
-        self._suspended_until_ns = 0
+        self._paused_until_ns = 0
         self._start_transfer: Callable[[], None] | None = None
         self._transfer_asked_ns = 0
         replica.writes.set_key_gate(self.gate)
@@ -142,8 +142,8 @@ class CacheLeader:
         """Whether no client caches keys of the shard and nothing waits here, so that this object can be closed."""
         if self.copies.delegations or self.slots.inherited or self._has_waiting_work() or self.gate.expects_retries():
             return False
-        is_suspended = self._context.env.clock.monotonic_ns() < self._suspended_until_ns
-        return not self._machine.is_open or (self.slots.is_exactly(()) and not is_suspended)
+        is_paused = self._context.env.clock.monotonic_ns() < self._paused_until_ns
+        return not self._machine.is_open or (self.slots.is_exactly(()) and not is_paused)
 
     def _has_waiting_work(self) -> bool:
         """Returns whether writes, requests for copies or a leader transfer wait for further calls of `advance`."""
@@ -185,7 +185,7 @@ class CacheLeader:
             return "unavailable"
         if share.namespace.suspended_epoch or not self._machine.is_open:
             return "unavailable"
-        if now_ns < self._suspended_until_ns or self.replica.raft.lead_transferee != NO_REPLICA or registry.restoring:
+        if now_ns < self._paused_until_ns or self.replica.raft.lead_transferee != NO_REPLICA or registry.restoring:
             return "unavailable"
         # A new duration takes effect when this object has become unused, and the next client makes another.
         if self._duration_ms != registry.metadata.settings.client_cache_delegation_ms:
@@ -385,11 +385,11 @@ class CacheLeader:
         if self._unrecorded:
             self._wake()
 
-    def suspend(self, now_ns: int) -> bool:
-        """Asks all clients to drop their copies of the shard, and grants none for `SUSPENSION_NS`. Returns whether no
+    def pause_caching(self, now_ns: int) -> bool:
+        """Asks all clients to drop their copies of the shard, and grants none for `CACHING_PAUSE_NS`. Returns whether no
         client of this leader or of an earlier one can still answer a read from its cache.
         """
-        self._suspended_until_ns = now_ns + SUSPENSION_NS
+        self._paused_until_ns = now_ns + CACHING_PAUSE_NS
         for delegation in list(self.copies.delegations.values()):
             self.copies.end(delegation, "unavailable", now_ns)
         return not (self.copies.delegations or self.slots.inherited)
@@ -402,7 +402,7 @@ class CacheLeader:
         if self._start_transfer is None:
             self._transfer_asked_ns = now_ns
         self._start_transfer = start
-        self.suspend(now_ns)
+        self.pause_caching(now_ns)
         self._wake()
 
     def _advance_transfer(self, start: Callable[[], None], now_ns: int) -> None:

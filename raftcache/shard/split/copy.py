@@ -239,7 +239,7 @@ class ShardCopy:
         elif min(tracker.changed_bytes, self._changed_bytes_max) <= last_step_bytes and now_ns >= self._next_pause_ns:
             # One log entry may exceed the limit on changed records, so it is enough that the limit has fallen.
             # Clients drop their cached copies first, or the paused writes would wait for them too.
-            if self._context.caches.suspend(self.replica):
+            if self._context.caches.pause_caching(self.replica):
                 self._pauses += 1
                 self._gate.blocks_all, self._pause_began_ns = True, now_ns
                 return

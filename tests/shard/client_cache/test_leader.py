@@ -108,7 +108,7 @@ def test_a_delegation_that_the_leader_has_ended_gets_no_more_time(nodes, leader,
     """That also holds for a request for time that was queued before the end."""
     nodes.tick(5)
     client.request(CacheRequest(delegation=1, extend_at=client.store.now()))
-    leader.engine.client_caches.suspend(leader.replica())
+    leader.engine.client_caches.pause_caching(leader.replica())
     assert DELEGATION_TICKS - 5 == ticks_until(nodes, nodes.put(leader, b"k"))
 
 
