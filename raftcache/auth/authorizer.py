@@ -185,8 +185,8 @@ class Authorizer:
     def hold_from(self, time_ns: int) -> None:
         """Lets held requests go on, and holds those that arrive after the monotonic time `time_ns`, unless that is 0.
 
-        A running node keeps moving that time ahead. One that was paused holds the requests in its sockets, even if it
-        reads them before any timer runs.
+        Each tick moves that time ahead, so only a paused process gets past it. It then holds the requests that have
+        arrived during the pause, even if it reads them before its next tick.
         """
         self._hold_from_ns, self._holding = time_ns, False
         for _ in range(len(self._held)):

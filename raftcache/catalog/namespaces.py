@@ -39,7 +39,7 @@ is the upper bound of its records, and must still fit into 32 bits.
 _ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
 
 Suspensions = set[tuple[int, int]]
-"""The number and the `suspended_epoch` of each of some suspended namespaces."""
+"""A set of suspensions, each as the number of its namespace and the epoch at which it began."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -217,8 +217,8 @@ class NamespaceList:
         return self if others == self.by_name else replace(self, epoch=self.epoch + 1, by_name=others)
 
     def check_not_renamed(self, earlier: Namespace) -> None:
-        """Raises `PreconditionFailed` if a rename has parted the name and the number of `earlier`, which comes from an
-        older list. A repeated flush or drop would otherwise delete the wrong keys.
+        """Raises `PreconditionFailed` if `earlier`, which comes from an older list, was renamed since, or if another
+        namespace was renamed to its name. A repeated flush or drop would otherwise delete the wrong keys.
         """
         for each in self.by_name.values():
             if each.renamed_epoch and (each.name == earlier.name) != (each.number == earlier.number):

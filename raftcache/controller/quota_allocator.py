@@ -1,6 +1,7 @@
 """Divides each namespace's limits over the shards. It runs on the catalog's leader.
 
-An allocation is what one shard gets: the settings of all namespaces, and its share of each limit.
+An allocation is what one shard gets: the settings of all namespaces, and its share of each limit. A shard's leader
+also proposes one when the namespaces change (`NamespaceSync`), but only the allocator moves quota between shards.
 
     ask all nodes ──► usage reports of the shards' leaders ──► `SetNamespaces` to each shard whose allocation must change
 
@@ -172,6 +173,7 @@ class QuotaAllocator:
         loop should run. A pause does no harm, because an allocation replaces only the one that was reported.
         """
         listed = self._registry.metadata.namespaces
+        # A shard's leader may have added allocations of its own since the last one that was sent.
         confirmed = {
             shard
             for shard, report in reports.items()

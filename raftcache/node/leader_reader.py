@@ -176,8 +176,8 @@ class LeaderReader:
         """
         self.check_leader()
         namespaces = self._machine.namespaces
-        if absence := namespaces.refusal(namespace):
-            raise error_of(absence.reason, absence.message, definite=True)
+        if refusal := namespaces.refusal(namespace):
+            raise error_of(refusal.reason, refusal.message, definite=True)
         if self._has_moved():
             self.is_snapshot = False
         return namespaces.key_set_tag_of(namespace)

@@ -182,8 +182,8 @@ class Progress:
         """The leader's commit index of `lag_timeouts` election timeouts ago, which the follower is to reach next."""
         self.lag_timeouts = 0
         self.lagging = False
-        """Whether the follower was too slow to reach a `lag_target`, and has since reached neither a later one in time
-        nor the commit index.
+        """Whether the follower was too slow to reach a `lag_target`. That ends when it reaches a later one in time, or
+        the commit index.
         """
         self.sent_commit: Index = Index(0)
         """The commit index in the last append message sent to the follower."""

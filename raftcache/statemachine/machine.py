@@ -609,11 +609,11 @@ class StateMachine:
             return
         slots, owned = slots_in(namespace, keys), table.owned
         refused: list[int] = []
-        failure = absence = self.namespaces.refusal(namespace, self._namespaces_epoch)
+        failure = namespace_refusal = self.namespaces.refusal(namespace, self._namespaces_epoch)
         for lo in range(0, len(keys), PUTS_AT_ONCE):
             hi = min(lo + PUTS_AT_ONCE, len(keys))
             if (
-                absence is None
+                namespace_refusal is None
                 and table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace)
                 and all(owned[slot] for slot in slots[lo:hi])
             ):
@@ -622,7 +622,7 @@ class StateMachine:
             for at in range(lo, hi):
                 if at and table.work_bytes >= self._pause_at:
                     yield
-                over_quota = absence or table.over_quota({keys[at]: values[at]}, namespace)
+                over_quota = namespace_refusal or table.over_quota({keys[at]: values[at]}, namespace)
                 if over_quota is None and owned[slots[at]]:
                     yield from self._put_all(puts, slots, at, at + 1)
                 else:
@@ -888,7 +888,8 @@ class StateMachine:
 
         The caller must have made sure that the state is fresh enough. Keys that expire by the shard time `now_ms` count
         as absent. The read is refused if the shard does not own `slot`; a scan of the whole shard passes `SHARD_WIDE`.
-        It is also refused if its namespace was renamed after `namespaces_epoch`. Scan pages are capped by this node's limits.
+        It is also refused if its namespace was renamed after `namespaces_epoch`. Scan pages are capped by this node's
+        limits.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -903,8 +904,8 @@ class StateMachine:
                     return self._wrong_shard(slot)
             if len(key) > ASKED_KEY_BYTES_MAX or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
                 return self._failed_check(operation)
-            if absence := self._keys.namespaces.refusal(namespace, namespaces_epoch):
-                return absence
+            if failure := self._keys.namespaces.refusal(namespace, namespaces_epoch):
+                return failure
             if type(operation) is Get:
                 entry = self._keys.get(key, namespace)
                 if entry is not None and entry.root and not operation.any_type:

@@ -47,9 +47,8 @@ def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
     """Returns a decorator that adds `--rate` to a command: the limit of a backup or restore in uncompressed bytes per
     second. With None as the default, the limit follows the size of the cluster.
     """
-    about = "Uncompressed bytes per second, such as 20MiB; 0: no limit." + (
-        "" if default else "  [default: 6MiB for each node]"
-    )
+    about = "Uncompressed bytes per second, such as 20MiB; 0: no limit."
+    about += "" if default else "  [default: 6MiB for each node]"
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
 
 

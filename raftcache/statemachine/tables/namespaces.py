@@ -38,7 +38,7 @@ DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
 ANY_EPOCH: Final = UNLIMITED
-"""The epoch of the list of namespaces for a request that does not depend on their names."""
+"""An epoch later than that of any list of namespaces, so that no rename refuses a request which has it."""
 CREATIONS_TAG_BYTES: Final = 8
 """The number of leading bytes of a key set tag (`NamespaceTable.key_set_tag_of`) that change only when a key is
 created, and not when one is removed.

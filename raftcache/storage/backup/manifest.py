@@ -148,8 +148,8 @@ class BackupManifest:
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
     def copied_before_rename(self) -> dict[int, list[str]]:
-        """Returns the shards that were copied before some of `namespaces` got their names, each with those names. A
-        namespace is filled before it gets its name, so such a copy may lack its keys.
+        """Returns the shards that were copied before a namespace was renamed, each with the new names. A conversion
+        or restore fills a namespace before it renames it, so such a copy may lack its keys.
         """
         listed = self.namespaces
         found = {number: _renamed_since(shard.head, listed) for number, shard in self.shards.items() if shard.complete}

@@ -56,7 +56,7 @@ def covers_own_slots_only(client: RedisClient) -> bool:
 
 
 def require_known_slots(client: RedisClient) -> None:
-    """Requires that a cluster client which asks all masters for their keys gets each slot once.
+    """Refuses a cluster client that would miss a slot, or count one twice, if it asked all masters that it knows.
 
     Raises: `Unavailable` while slots are moving; `CommandError`, once, if this node's slots have changed since the client
     can have read them. That is CLUSTERDOWN, after which clients read the slots again. MOVED would only redirect them.

@@ -1,4 +1,4 @@
-"""Knows which nodes may have subscribers, so that a count over all nodes is whole or an error, and outlives a dead node.
+"""Knows which nodes may have subscribers, so that a count misses none of them, and still works while a node is dead.
 
 A silent node may be dead, or may still have subscribers. A lease tells the two apart (Gray and Cheriton, 1989):
 
