@@ -6,9 +6,9 @@
 set -euo pipefail
 python=$PWD/$1
 
-# Four of these seeds run the Redis server, with queues or hashes.
+# Together these seeds have nearly every workload, as well as splits, caching clients and lost disk writes.
 traces() {
-    (cd "$1" && PYTHONPATH=$PWD "$python" -m tests.simulation --hashes 12 --first 1798300007)
+    (cd "$1" && PYTHONPATH=$PWD "$python" -m tests.simulation --hashes 12 --first 1798569024)
 }
 
 echo "compare-traces: the same seeds must give the same traces here and in $2"

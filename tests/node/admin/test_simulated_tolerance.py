@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.faults.plan import FIRST_LASTING_SEED, LASTING_FAULTS, draw_plan, impaired
+from tests.simulation.faults.plan import FIRST_FRESH_SEED, LASTING_FAULTS, draw_plan, impaired
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken
 
@@ -28,4 +28,4 @@ def test_a_false_tolerance_is_caught(name: str) -> None:
 
 def test_fresh_seeds_draw_every_lasting_fault() -> None:
     """Ordinary random runs include the tolerance phase."""
-    assert {"", *LASTING_FAULTS} == {draw_plan(FIRST_LASTING_SEED + each).lasting_fault for each in range(100)}
+    assert {"", *LASTING_FAULTS} == {draw_plan(FIRST_FRESH_SEED + each).lasting_fault for each in range(100)}

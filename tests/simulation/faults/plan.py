@@ -34,32 +34,16 @@ loses a random part of it.
 PROMISES = ("VoteReply", "AppendEntriesReply", "RequestVote", "AppendEntries", "InstallSnapshot", "TimeoutNow")
 """The kinds of messages right after which a fault may crash the sender."""
 BUDGETS = ("minority", "scattered", "beyond")
-FIRST_LEASED_SEED = 1_798_236_000
-"""The lowest seed that may draw a plan for lease reads, reads at followers or checkpoints. Tests name lower seeds, whose
-plans must not change.
-"""
-FIRST_REPLICA_COUNT_SEED = 1_798_440_000
-"""The lowest seed whose plan with the balancer may change the replica count. Tests name lower seeds, whose plans must not
-change.
+FIRST_FRESH_SEED = 1_000_000_000
+"""The lowest seed that may draw every kind of plan. Fresh seeds come from the clock, and so are higher. Tests name lower
+seeds, which stay short.
 """
 FIRST_VARIED_STATE_SEED = 1000
 """The lowest seed that draws how its states behave. Tests name lower seeds for their other faults."""
 FIRST_DAMAGED_SEED = 1060
 """The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
-FIRST_SPLIT_SEED = 1_798_440_000
-"""The lowest seed that may draw splits. Tests name lower seeds, whose plans must not change."""
-FIRST_ALL_SHARDS_SEED = 1_798_489_000
-"""The lowest seed whose splits may be automatic, or meet backups, flushes and range deletes. Tests name lower seeds, whose
-plans must not change.
-"""
-FIRST_CACHE_SEED = 1_798_514_000
-"""The lowest seed that may draw caching clients. Tests name lower seeds, whose plans must not change."""
-FIRST_TARGETED_SEED = 1_798_530_000
-"""The lowest seed that may draw one of the `TARGETED_PLANS`. Tests name lower seeds, whose plans must not change."""
-FIRST_LOST_WRITE_SEED = 1_798_569_000
-"""The lowest seed whose running replicas may lose writes. Tests name lower seeds, whose plans must not change."""
 TARGETED_SHARE = 0.3
-"""The share of the seeds that do. Those plans are short, so their share of the CPU time is far smaller."""
+"""The share of the fresh seeds that get one of the `TARGETED_PLANS`. Those are short, and take far less of the CPU time."""
 CACHE_SHARE = 0.3
 CACHE_DRIFT_PERCENT = 11
 """How wrong the rate of each clock may be for the client cache."""
@@ -97,8 +81,6 @@ LASTING_FAULTS = (
 )
 """The faults under which `checkers.tolerance` tests the failure tolerance that the status reports."""
 LASTING_SHARE = 0.5
-FIRST_LASTING_SEED = 1_798_569_000
-"""The lowest seed that may draw a lasting fault. Tests name lower seeds, and those stay short."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -374,7 +356,7 @@ def draw_plan(
     These shares leave out the seeds that get one of the `TARGETED_PLANS`, which is used only if it fits the arguments.
     """
     draw = random.Random(f"is targeted {seed}")
-    if seed >= FIRST_TARGETED_SEED and draw.random() < TARGETED_SHARE:
+    if seed >= FIRST_FRESH_SEED and draw.random() < TARGETED_SHARE:
         plan = targeted(seed, draw.choice(list(TARGETED_PLANS)))
         fits = (
             (plan.planner or not planner)
@@ -384,34 +366,34 @@ def draw_plan(
         if fits and budget in (None, plan.budget) and plan.safety_ms <= safety_ms:
             return plan
     draw = random.Random(f"caches {seed}")
-    caches |= draw.random() < CACHE_SHARE and seed >= FIRST_CACHE_SEED
+    caches |= draw.random() < CACHE_SHARE and seed >= FIRST_FRESH_SEED
     if caches and budget is None and not planner and draw.random() < 1 / 3:
         plan = _for_caches(seed, safety_ms, draw.choice(list(CACHE_SCENARIOS)))
     else:
         plan = _draw_without_splits(seed, safety_ms, budget, planner=planner)
-    drawn = seed >= FIRST_SPLIT_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
+    drawn = seed >= FIRST_FRESH_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
     plan = with_splits(plan) if splits or drawn else plan
-    may_lose_writes = seed >= FIRST_LOST_WRITE_SEED and (plan.flips_node or plan.budget == "minority")
+    may_lose_writes = seed >= FIRST_FRESH_SEED and (plan.flips_node or plan.budget == "minority")
     plan = with_lost_writes(plan) if may_lose_writes and random.Random(f"loses {seed}").random() < 0.6 else plan
     draw = random.Random(f"lasting {seed}")
-    if seed >= FIRST_LASTING_SEED and draw.random() < LASTING_SHARE:
+    if seed >= FIRST_FRESH_SEED and draw.random() < LASTING_SHARE:
         plan = _with_lasting_fault(plan, draw.choice(LASTING_FAULTS))
-    if seed >= FIRST_ALL_SHARDS_SEED and random.Random(f"all shards {seed}").random() < ALL_SHARDS_SHARE:
+    if seed >= FIRST_FRESH_SEED and random.Random(f"all shards {seed}").random() < ALL_SHARDS_SHARE:
         plan = replace(plan, calls_all_shards=True)
     return with_caches(plan) if caches else plan
 
 
 def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, planner: bool) -> Plan:
-    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
+    if budget is None and not planner and seed >= FIRST_FRESH_SEED and seed % 10 == 0:
         return leased(seed, safety_ms)
-    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 5:
+    if budget is None and not planner and seed >= FIRST_FRESH_SEED and seed % 10 == 5:
         return reading_at_followers(seed, safety_ms)
-    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 3:
+    if budget is None and not planner and seed >= FIRST_FRESH_SEED and seed % 10 == 3:
         return checkpointing(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
         budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
         planner = not budget and random.Random(f"planner {seed}").random() < 0.3
-    if planner and not budget and seed >= FIRST_REPLICA_COUNT_SEED and seed % 3 == 0:
+    if planner and not budget and seed >= FIRST_FRESH_SEED and seed % 3 == 0:
         return changing_replica_count(seed, safety_ms)
     plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
     plan = _with_damage(plan, budget) if budget else plan
@@ -636,8 +618,8 @@ def with_splits(plan: Plan) -> Plan:
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         settings=replace(plan.settings, split_batch_bytes=draw.choice([2 << 10, 8 << 10, 512 << 10])),
         split_every_ms=draw.choice([300, 1_500]),
-        auto_split=plan.seed >= FIRST_ALL_SHARDS_SEED and plan.planner and plan.seed % 2 == 0,
-        calls_all_shards=plan.seed >= FIRST_ALL_SHARDS_SEED,
+        auto_split=plan.seed >= FIRST_FRESH_SEED and plan.planner and plan.seed % 2 == 0,
+        calls_all_shards=plan.seed >= FIRST_FRESH_SEED,
         # The balancer must wait until a closed shard has left a node.
         split_retention_ms=draw.choice([1_000, 3_000] if plan.planner else [1_000, 1_000, plan.split_retention_ms]),
         copy_bytes_per_second=draw.choice([0, 0, 20_000]),

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.simulation.checkers.client_cache import ClientCacheChecker
-from tests.simulation.faults.plan import FIRST_CACHE_SEED, Plan, caching, draw_plan
+from tests.simulation.faults.plan import FIRST_FRESH_SEED, Plan, caching, draw_plan
 from tests.simulation.run import run
 from tests.simulation.search import SEEDS_MAX, assert_caught, assert_passes_with
 from tests.simulation.zoo import BUGS, broken
@@ -103,5 +103,5 @@ def test_a_stale_hit_fails_the_linearizability_check(monkeypatch: pytest.MonkeyP
 
 def test_only_fresh_seeds_have_caching_clients() -> None:
     """A good share of the fresh seeds has caching clients, and no seed that other tests name has."""
-    assert 5 <= sum(draw_plan(FIRST_CACHE_SEED + each).caching_clients > 0 for each in range(40)) <= 20
-    assert not any(draw_plan(FIRST_CACHE_SEED - each).caching_clients for each in range(1, 40))
+    assert 5 <= sum(draw_plan(FIRST_FRESH_SEED + each).caching_clients > 0 for each in range(40)) <= 20
+    assert not any(draw_plan(FIRST_FRESH_SEED - each).caching_clients for each in range(1, 40))

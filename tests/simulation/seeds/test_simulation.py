@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
 from tests.simulation.faults.plan import (
-    FIRST_TARGETED_SEED,
+    FIRST_FRESH_SEED,
     SAFETY_MS,
     TARGETED_PLANS,
     draw_plan,
@@ -88,7 +88,7 @@ def test_a_targeted_plan_passes_without_a_bug(name: str) -> None:
 @pytest.mark.slow
 def test_fresh_seeds_draw_targeted_plans_that_can_be_replayed() -> None:
     """Ordinary seeds reach each targeted plan, and the options that a failure prints select the same plan again."""
-    plans = [draw_plan(seed) for seed in range(FIRST_TARGETED_SEED, FIRST_TARGETED_SEED + 1_000)]
+    plans = [draw_plan(seed) for seed in range(FIRST_FRESH_SEED, FIRST_FRESH_SEED + 1_000)]
     short = [plan for plan in plans if plan.safety_ms < SAFETY_MS]
     for name in TARGETED_PLANS:
         plan = next(plan for plan in short if plan == targeted(plan.seed, name))

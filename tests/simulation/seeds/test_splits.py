@@ -3,7 +3,7 @@
 import pytest
 
 from tests.simulation.checkers.history import Event, History, violations
-from tests.simulation.faults.plan import FIRST_SPLIT_SEED, Plan, draw_plan
+from tests.simulation.faults.plan import FIRST_FRESH_SEED, Plan, draw_plan
 from tests.simulation.run import run
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import splitting_with
@@ -81,8 +81,8 @@ def test_a_broken_split_is_caught(name: str) -> None:
 
 def test_only_fresh_seeds_split_shards() -> None:
     """A good share of the fresh seeds splits shards, and no seed that other tests name does."""
-    assert 10 <= sum(draw_plan(FIRST_SPLIT_SEED + each).split_every_ms > 0 for each in range(40)) <= 30
-    assert not any(draw_plan(FIRST_SPLIT_SEED - each).split_every_ms for each in range(1, 40))
+    assert 10 <= sum(draw_plan(FIRST_FRESH_SEED + each).split_every_ms > 0 for each in range(40)) <= 30
+    assert not any(draw_plan(FIRST_FRESH_SEED - each).split_every_ms for each in range(1, 40))
 
 
 def test_a_write_that_a_split_has_lost_is_named() -> None:

@@ -3,7 +3,7 @@
 import random
 from dataclasses import replace
 
-from tests.simulation.faults.plan import Plan, draw_plan, splitting
+from tests.simulation.faults.plan import FIRST_FRESH_SEED, Plan, draw_plan, splitting
 from tests.simulation.workloads.all_shards.backups import BackupWorkload
 from tests.simulation.workloads.all_shards.flushes import FlushWorkload
 from tests.simulation.workloads.all_shards.namespaces import NamespaceWorkload
@@ -34,8 +34,6 @@ FIRST_SEED = 1040
 SHARE = 0.4
 REDIS_FEATURES: dict[str, type[Feature]] = {"queue": QueueWorkload, "pop": PopWorkload, "hash": HashWorkload}
 """The workloads that need the Redis server. A seed draws at most one, because each doubles its CPU time."""
-FIRST_REDIS_SEED = 1_798_300_000
-"""The lowest seed that may draw a Redis workload. Tests name lower seeds, whose runs must not change."""
 ALL_SHARDS_FEATURES: dict[str, type[Feature]] = {
     "backup": BackupWorkload,
     "flush": FlushWorkload,
@@ -62,7 +60,7 @@ def features_of(plan: Plan) -> list[type[Feature]]:
         return [(FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES)[name] for name in plan.features]
     drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
-    if plan.seed >= FIRST_REDIS_SEED and redis.random() < SHARE:
+    if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:
         drawn.append(redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload]))
     return drawn if plan.seed >= FIRST_SEED else []
 
