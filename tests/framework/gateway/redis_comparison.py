@@ -15,6 +15,9 @@ from tests.framework.statemachine.collections import check_pages
 TINY_PAGES = KvLimits(collection_page_bytes=64), GatewaySettings()
 """Limits with which the trees of collections split and merge after a few elements."""
 
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow if seed == 1 else pytest.mark.long) for seed in range(1, 30))]
+"""The seeds of the tests that compare random commands."""
+
 UNORDERED = {b"HGETALL": 2, b"HKEYS": 1, b"HVALS": 1, b"SMEMBERS": 1, b"SINTER": 1, b"SUNION": 1, b"SDIFF": 1}
 """The commands whose replies have no defined order, each with the number of adjacent elements that belong together."""
 

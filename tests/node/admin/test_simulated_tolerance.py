@@ -4,7 +4,8 @@ import pytest
 
 from tests.simulation.faults.plan import FIRST_FRESH_SEED, LASTING_FAULTS, draw_plan, impaired
 from tests.simulation.run import run
-from tests.simulation.zoo import BUGS, broken
+from tests.simulation.search import assert_caught
+from tests.simulation.zoo import BUGS
 
 
 @pytest.mark.slow
@@ -21,9 +22,7 @@ def test_status_claims_a_tolerance_only_without_a_fault(fault: str) -> None:
 @pytest.mark.parametrize("name", ["stuck_follower_counted", "broken_link_ignored"])
 def test_a_false_tolerance_is_caught(name: str) -> None:
     """The kill stops a shard of a build that counts voters on which it cannot rely."""
-    with broken(name):
-        problems = (each for seed in range(20) for each in run(seed, impaired(seed, BUGS[name].habitat)).problems)
-        assert "failure tolerance" == next(problems).kind
+    assert_caught(name, lambda seed: impaired(seed, BUGS[name].habitat), by="failure tolerance", first_seed=0)
 
 
 def test_fresh_seeds_draw_every_lasting_fault() -> None:

@@ -10,7 +10,7 @@ from tests.framework.fakes.disk import SimulatedDisk
 from tests.simulation.faults.damage import DAMAGE, DamageSite
 from tests.simulation.faults.plan import BUDGETS, Fault, draw_plan, targeted
 from tests.simulation.run import Verdict, run
-from tests.simulation.search import assert_passes_with
+from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.zoo import broken
 
 
@@ -81,9 +81,9 @@ def test_a_broken_repair_is_caught(bug: str, budget: str, invariant: str, first_
 @pytest.mark.slow
 def test_a_lost_write_under_a_collection_is_survived_only_if_outdated_records_are_refused() -> None:
     """The first world whose replicas diverge if they trust every intact record passes with the real state machine."""
-    plans = (targeted(seed, "outdated pages") for seed in range(20))
-    with broken("outdated_record_trusted"):
-        plan = next(plan for plan in plans if "state hashes" in {each.kind for each in run(plan.seed, plan).problems})
+    plan = assert_caught(
+        "outdated_record_trusted", lambda seed: targeted(seed, "outdated pages"), by="state hashes", first_seed=0
+    )
     verdict = run(plan.seed, plan)
     assert [] == [str(each) for each in verdict.problems]
     assert "state_lost" in verdict.tally

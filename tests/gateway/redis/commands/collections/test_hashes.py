@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison
+from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison
 from tests.framework.gateway.redis_servers import RedisServers
 
 # K: a key; F: a field; V: a value; M: many pairs; D: many fields.
@@ -86,14 +86,7 @@ CHOICES = {
 }
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        0,
-        pytest.param(1, marks=pytest.mark.slow),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
-    ],
-)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Hashes whose pages split and merge behave as in Redis, also under the commands on keys and on strings."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
+from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_servers import RedisServers
 
 # K: a key; V: an element; M: many elements; I: an index or count; E: an end; O: an option of LPOS; T: a timeout.
@@ -31,14 +31,7 @@ CHOICES = {
 }
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        0,
-        pytest.param(1, marks=pytest.mark.slow),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
-    ],
-)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Lists whose pages split and merge behave as in Redis."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
+from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_servers import LIMITS, RedisServers, Wire
 
 # K: a key; M: a member; D: many members; N: a number, or not.
@@ -35,14 +35,7 @@ def add(wire: Wire, key: bytes, numbers: range) -> set[bytes]:
     return members
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        0,
-        pytest.param(1, marks=pytest.mark.slow),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
-    ],
-)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Sets whose pages split and merge behave as in Redis."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))

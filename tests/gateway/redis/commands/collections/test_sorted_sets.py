@@ -8,7 +8,7 @@ from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra
 from raftcache.gateway.redis.execution import limits
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
+from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
 
 # K: a key; M: a member; S: a score; B: a bound of scores; L: a bound of members; I: an index; O: options of ZADD;
@@ -57,14 +57,7 @@ def fill(wire: Wire, key: bytes, count: int, first: int = 0) -> object:
     return wire.call([b"ZADD", key, *(b"%d" % number for number in range(first, first + count) for _ in range(2))])
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        0,
-        pytest.param(1, marks=pytest.mark.slow),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
-    ],
-)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Sorted sets whose pages split and merge behave as in Redis, in both protocols."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))

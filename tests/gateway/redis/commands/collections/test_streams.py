@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
+from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_servers import LIMITS, RedisServers
 
 TOP = 2**64 - 1
@@ -69,14 +69,7 @@ def check_info(comparison: Comparison, *commands: str) -> None:
     assert replies[0] == replies[1]
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        0,
-        pytest.param(1, marks=pytest.mark.slow),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)),
-    ],
-)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Streams whose pages split and merge behave as in Redis, and XINFO shows the same state."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))
