@@ -164,9 +164,10 @@ def test_a_background_refresh_stores_no_result_that_would_change(client: Client)
     """The old result stays."""
     call(client, lambda: "old")
     client.touch(RESULT, HOUR / 5)
-    call(client, lambda: {42: "spam"}, refresh="background")
+    results = [{42: "spam"}]
+    call(client, partial(results.pop, 0), refresh="background")
     assert client._driver.refreshes.drain(TIMEOUT_SECONDS)
-    assert "old" == call(client, lambda: "unused")
+    assert ([], "old") == (results, call(client, lambda: "unused"))
 
 
 def test_none_is_cached_for_the_negative_ttl(client: Client) -> None:
