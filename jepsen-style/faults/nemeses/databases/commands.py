@@ -56,8 +56,7 @@ async def drop(context: NemesisContext, nodes: Sequence[Node]) -> None:
         failure = failure_from_call(nodes[0].name, error)
         _record(context, "drop", start_ns, "fail" if failure.definite else "info", said=failure.reason)
     else:
-        # The response says so if a shard has yet to learn of the drop.
-        _record(context, "drop", start_ns, "ok" if said.endswith("is dropped") else "info", said=said)
+        _record(context, "drop", start_ns, "ok", said=said)
         context.counts["drops"] += 1
 
 
