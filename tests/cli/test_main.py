@@ -213,6 +213,7 @@ def test_every_error_has_an_exit_code_and_an_unknown_outcome_its_own() -> None:
         error = cls.__new__(cls)
         assert (ExitCode.UNKNOWN == exit_code_of(error, writes=True)) == (not cls.definite), cls
         assert ExitCode.OK != exit_code_of(error)
+        assert not (cls.retryable and ExitCode.USAGE == exit_code_of(error)), cls
 
 
 def test_options_that_name_the_cluster_do_not_change_a_commands_own() -> None:
