@@ -4,13 +4,11 @@ Each function returns a sentence, or "" if nothing is lost. An amount that is un
 """
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.output import format_bytes, plural
-
-ZONES_MIN = 3
-"""The fewest zones in which a shard can keep its majority whichever of them fails."""
+from raftcache.labels import LABELS
 
 _EVICTION_REACH = {admin_pb2.EVICTION_UNSPECIFIED: 0, admin_pb2.EVICTION_NONE: 0, admin_pb2.EVICTION_TTL: 1}
 """Ranks the policies by the keys that they may evict. Those that may evict any key have `_ANY_KEY`."""
@@ -89,30 +87,49 @@ def of_replica_count(cluster: admin_pb2.GetClusterResponse, count: int) -> str:
     )
 
 
-def of_leaving_replica(
-    cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shard, *, node: int, target_node: int
-) -> str:
-    """Returns the failure tolerance that `shard` loses if its replica on `node` moves to `target_node`, or is removed
-    if that is 0.
-    """
+def of_voter_change(cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shard, *, old: int, new: int) -> str:
+    """Returns the failure tolerance that `shard` loses if the node `old` stops voting and `new` begins. Either may be 0."""
     before = _voters(shard)
-    if node not in before:
+    if old and old not in before:
         return ""
-    if not target_node and len(before) % 2:
+    if not new and len(before) % 2:
         tolerance = len(before) // 2
         return f"this lowers the failure tolerance of shard {shard.shard} from {tolerance} to {tolerance - 1}"
-    zone = _vital_zone(cluster, before - {node} | {target_node})
-    if zone and not _vital_zone(cluster, before):
-        return f"after this, shard {shard.shard} no longer survives the failure of zone {zone}"
+    for label in LABELS:
+        domains = _domains(cluster, label)
+        if (risk := _risk((before | {new}) - {old, 0}, domains, label)) and not _risk(before, domains, label):
+            return f"after this, shard {shard.shard} {risk}"
+    return ""
+
+
+def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], labels: Mapping[str, str]) -> str:
+    """Returns the failure tolerance that shards lose if `nodes` get these labels, or are replaced by nodes with them."""
+    changed = admin_pb2.GetClusterResponse(nodes=cluster.nodes)
+    for each in changed.nodes:
+        if each.node in nodes:
+            for label, value in labels.items():
+                setattr(each, label, value)
+    groups = [_voters(shard) for shard in cluster.shards if not shard.closed]
+    for label in LABELS:
+        before, after = _domains(cluster, label), _domains(changed, label)
+        risks = Counter(_risk(voters, after, label) for voters in groups if not _risk(voters, before, label))
+        if lost := [f"{plural(count, 'shard')} {risk}" for risk, count in risks.items() if risk]:
+            return f"after this, {' and '.join(lost)}"
     return ""
 
 
 def of_leaving_nodes(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int]) -> str:
-    """Returns the failure tolerance that the cluster loses without `nodes`. Their replicas move, so only zones count."""
-    zones = {each.node: each.zone for each in cluster.nodes if each.zone and each.state != "leaving"}
-    before, after = len(set(zones.values())), len({zone for node, zone in zones.items() if node not in nodes})
-    if before >= ZONES_MIN > after:
-        return f"this leaves {after} of {before} zones, so the cluster no longer survives the failure of a zone"
+    """Returns the failure tolerance that shards lose without `nodes`, wherever their replicas move."""
+    before = {each.node for each in cluster.nodes if each.state != "leaving"}
+    sizes = Counter(len(_voters(shard)) for shard in cluster.shards if not shard.closed)
+    for label in ("zone", "rack"):
+        if lost := sum(
+            shards
+            for voters, shards in sizes.items()
+            if _can_spread(cluster, voters, before, label)
+            and not _can_spread(cluster, voters, before - set(nodes), label)
+        ):
+            return f"after this, {plural(lost, 'shard')} would not survive the failure of a {label}"
     return ""
 
 
@@ -121,7 +138,29 @@ def _voters(shard: admin_pb2.Shard) -> set[int]:
     return {replica.node for replica in shard.replicas if replica.membership == "voter"}
 
 
-def _vital_zone(cluster: admin_pb2.GetClusterResponse, voters: set[int]) -> str:
-    """Returns a zone without which the nodes `voters` have no majority, or "" if there is none."""
-    zones = Counter(each.zone for each in cluster.nodes if each.node in voters)
-    return next((zone for zone, count in zones.items() if zone and 2 * count >= zones.total()), "")
+def _domains(cluster: admin_pb2.GetClusterResponse, label: str) -> dict[int, str]:
+    """Returns the name of each node's zone, rack or host, or "" where that is unknown."""
+    if label == "host":
+        return {each.node: each.host or str(each.node) for each in cluster.nodes}
+    if label == "rack":
+        return {each.node: each.rack and f"{each.zone}/{each.rack}".lstrip("/") for each in cluster.nodes}
+    return {each.node: each.zone for each in cluster.nodes}
+
+
+def _risk(voters: set[int], domains: Mapping[int, str], label: str) -> str:
+    """Returns a phrase that says whose failure would cost `voters` their majority, or "" if none of `domains` does."""
+    counts = Counter(domains.get(node, "") for node in voters)
+    unknown = counts.pop("", 0)
+    name, most = max(counts.items(), key=lambda item: item[1], default=("", 0))
+    if 2 * most >= len(voters):
+        return f"would not survive the failure of {label} {name}"
+    if 2 * (most + unknown) >= len(voters):
+        return f"may not survive the failure of a {label}, because a node lacks that label"
+    return ""
+
+
+def _can_spread(cluster: admin_pb2.GetClusterResponse, voters: int, nodes: set[int], label: str) -> bool:
+    """Returns whether that many voters fit on the hosts of `nodes` with less than half in any zone or rack."""
+    domains, hosts = _domains(cluster, label), _domains(cluster, "host")
+    sizes = Counter({hosts[node]: domains[node] for node in nodes if domains[node]}.values())
+    return sum(min(size, (voters - 1) // 2) for size in sizes.values()) >= voters

@@ -128,7 +128,7 @@ def decommission(names: tuple[str, ...], yes: bool, options: JobOptions) -> None
     """Move all replicas off nodes or hosts, then remove them. They need not be running.
 
     The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
-    left, or the data would not fit. It asks if fewer than three zones would be left.
+    left, or the data would not fit. It asks if a shard would no longer survive the failure of a zone or rack.
 
     Name all nodes that are to go at once, so that no replica moves twice. Stop them when the job is done.
 
@@ -143,11 +143,13 @@ def decommission(names: tuple[str, ...], yes: bool, options: JobOptions) -> None
 @click.option("--zone", help="The zone. A shard's replicas are spread over zones.")
 @click.option("--rack", help="The rack. Within a zone, replicas are spread over racks.")
 @click.option("--host", help="The host. Two replicas of a shard never share one.")
+@yes_option
 @job_options
-def label(names: tuple[str, ...], options: JobOptions, **labels: str | None) -> None:
+def label(names: tuple[str, ...], yes: bool, options: JobOptions, **labels: str | None) -> None:
     """Set the zone, rack or host label of nodes or hosts. An empty value removes a label.
 
-    The settings node.zone, node.rack and node.host do the same, and take precedence.
+    The settings node.zone, node.rack and node.host do the same, and take precedence. The command asks if a shard would no longer
+    survive the failure of a zone, rack or host.
 
     \b
     raftcache node label n1 n2 --zone eu-1a --rack r7
@@ -155,7 +157,7 @@ def label(names: tuple[str, ...], options: JobOptions, **labels: str | None) -> 
     given = {name: value for name, value in labels.items() if value is not None}
     if not given:
         raise CliError("no label is given", code=ExitCode.USAGE, hint="add --zone, --rack or --host")
-    _submit_node_job("label", names, options, given)
+    _submit_node_job("label", names, options, given, yes=yes)
 
 
 def _submit_node_job(
@@ -172,14 +174,22 @@ def _submit_node_job(
             action=admin_pb2.NodeAction.Value(f"NODE_ACTION_{action.upper()}"),
             nodes=_resolve_nodes(admin, cluster, names, action, options),
             labels=labels,
-            dry_run=options.dry_run,
+            dry_run=True,
             key=options.key,
             reason=options.reason,
         )
-        if action == "decommission" and (loss := losses.of_leaving_nodes(cluster, request.nodes)):
+        submit = partial(admin.change_nodes, request)
+        if action == "decommission":
+            loss = losses.of_leaving_nodes(cluster, request.nodes)
+        else:
+            loss = losses.of_labels(cluster, request.nodes, request.labels)
+        if loss:
+            # Nobody is asked about a change that the cluster refuses.
+            admin.retry_during_startup(submit)
             confirm(loss, yes=yes or options.dry_run)
             admin.restart_deadline()
-        submitted = admin.retry_during_startup(lambda: admin.change_nodes(request))
+        request.dry_run = options.dry_run
+        submitted = admin.retry_during_startup(submit)
     options.show_outcome(f"node-{action}", {}, submitted.description, [submitted.job])
 
 
@@ -210,8 +220,9 @@ def _resolve_nodes(
 @click.argument("name", metavar="NODE")
 @click.argument("peer_address")
 @click.option("--force", is_flag=True, help="Replace NODE even though it works.")
+@yes_option
 @job_options
-def replace(name: str, peer_address: str, force: bool, options: JobOptions) -> None:
+def replace(name: str, peer_address: str, force: bool, yes: bool, options: JobOptions) -> None:
     """Move all replicas of NODE to a fresh node, then remove NODE.
 
     PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes. The command
@@ -219,26 +230,36 @@ def replace(name: str, peer_address: str, force: bool, options: JobOptions) -> N
     The fresh node may have NODE's name. The cluster does the work, and goes on if this command is interrupted. A fresh node with
     NODE's name and NODE's peer address needs no command.
 
+    The command asks if a shard would no longer survive the failure of a zone or rack.
+
     \b
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
     raftcache node replace n2 10.0.0.4:7401 --wait
     """
     from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster import losses
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     check_address(peer_address, "PEER_ADDRESS")
     target = with_default_timeout(click.get_current_context(), options.target, JOIN_SECONDS)
     with translate_errors(writes=not options.dry_run), AdminClient(target) as admin:
-        nodes = _resolve_nodes(admin, admin.cluster(), (name,), "replace", options)
+        cluster = admin.cluster()
+        nodes = _resolve_nodes(admin, cluster, (name,), "replace", options)
         request = admin_pb2.ReplaceNodeRequest(
             nodes=nodes,
             force=force,
             peer_address=peer_address,
-            dry_run=options.dry_run,
+            dry_run=True,
             key=options.key,
             reason=options.reason,
         )
-        submitted = admin.retry_during_startup(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
+        submit = partial(admin.replace_node, request)
+        submitted = admin.retry_during_startup(submit, longer_seconds=ELECTION_SECONDS)
+        confirm(losses.of_labels(cluster, nodes, submitted.labels), yes=yes or options.dry_run)
+        if not options.dry_run:
+            request.dry_run = False
+            admin.restart_deadline()
+            submitted = admin.retry_during_startup(submit, longer_seconds=ELECTION_SECONDS)
     options.show_outcome("node-replace", {}, submitted.description, list(submitted.jobs))
 
 

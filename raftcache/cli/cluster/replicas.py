@@ -37,14 +37,15 @@ _node_argument = click.argument("node")
 @replicas.command()
 @_shard_argument
 @_node_argument
+@yes_option
 @job_options
-def add(shard: int, node: str, options: JobOptions) -> None:
+def add(shard: int, node: str, yes: bool, options: JobOptions) -> None:
     """Add a replica of SHARD on NODE.
 
     \b
     raftcache shard replicas add 3 n4 --wait
     """
-    _submit_replica_job("add", shard, node, None, options)
+    _submit_replica_job("add", shard, node, None, options, yes=yes)
 
 
 @replicas.command()
@@ -81,19 +82,18 @@ def move(shard: int, node: str, to: str, yes: bool, options: JobOptions) -> None
 @replicas.command()
 @_shard_argument
 @_node_argument
+@yes_option
 @job_options
-def promote(shard: int, node: str, options: JobOptions) -> None:
+def promote(shard: int, node: str, yes: bool, options: JobOptions) -> None:
     """Turn the learner of SHARD on NODE into a voter.
 
     \b
     raftcache shard replicas promote 3 n4
     """
-    _submit_replica_job("promote", shard, node, None, options)
+    _submit_replica_job("promote", shard, node, None, options, yes=yes)
 
 
-def _submit_replica_job(
-    action: str, shard: int, node: str, to: str | None, options: JobOptions, *, yes: bool = False
-) -> None:
+def _submit_replica_job(action: str, shard: int, node: str, to: str | None, options: JobOptions, *, yes: bool) -> None:
     """Submits the job `action` (add, remove, move or promote) for the replica of `shard` on `node`, and reports it.
     `to` is the target of a move.
     """
@@ -116,9 +116,8 @@ def _submit_replica_job(
         )
         if to is not None:
             request.target_node = find_node(cluster, to).node
-        loss = ""
-        if action in ("remove", "move"):
-            loss = losses.of_leaving_replica(cluster, found, node=request.node, target_node=request.target_node)
+        old, new = (request.node, request.target_node) if action in ("remove", "move") else (0, request.node)
+        loss = losses.of_voter_change(cluster, found, old=old, new=new)
         if loss and not options.dry_run:
             # Nobody is asked about a change that the cluster refuses.
             admin.change_replicas(request)

@@ -185,11 +185,14 @@ class ClusterAdmin:
                     info, [spec.node for job, spec in replacements_by(planned, fresh) if job.id >= before.next_change]
                 )
         after = planned if dry_run else await self._peers.update_metadata(submit)
-        submitted = [
-            submit_result(job, before, dry_run=dry_run)
-            for job, _ in replacements_by(after, fresh)
-            if job.is_open or job.id >= before.next_change or (origin.key and job.origin.key == origin.key)
-        ]
+        submitted = []
+        for job, spec in replacements_by(after, fresh):
+            result = submit_result(job, before, dry_run=dry_run)
+            if is_new := job.id >= before.next_change:
+                locality = after.nodes[spec.successor].locality
+                result.labels = {"zone": locality.zone, "rack": locality.rack}
+            if is_new or job.is_open or (origin.key and job.origin.key == origin.key):
+                submitted.append(result)
         if submitted and not dry_run:
             await self._invite([found for found in fresh if found.entry.node in after.nodes], after)
         return submitted or [SubmitResult(f"these nodes are at {peer_address} already: nothing to do")]

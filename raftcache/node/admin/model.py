@@ -128,6 +128,8 @@ class SubmitResult:
     description: str
     job: Job | None = None
     """The job that records the change. It is None after a dry run, or if there was nothing to do."""
+    labels: dict[str, str] = field(default_factory=dict)
+    """The zone and rack of the successor, if the request begins a node replacement."""
 
 
 @dataclass(slots=True)

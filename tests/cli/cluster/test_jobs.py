@@ -135,3 +135,16 @@ def test_wait_for_a_replica_count_fails_if_hosts_are_too_few(nodes: InProcessClu
     result = run("cluster", "set", "replicas", "7", "--wait")
     assert (ExitCode.PRECONDITION, True) == (result.exit_code, "fewer than 7 replicas" in result.stderr)
     assert 0 == run("cluster", "set", "replicas", "3", "--wait").exit_code
+
+
+def test_a_replacement_in_another_zone_needs_yes(run: Run, nodes: InProcessCluster) -> None:
+    """The first labels, a replacement within the zone and a repeated command cost nothing."""
+    for name, zone in {"n1": "a", "n2": "b", "n3": "c", "n4": "a"}.items():
+        assert ExitCode.OK == run("node", "label", name, "--zone", zone).exit_code
+    nodes.hold_snapshots = True
+    assert "survive" not in run("node", "replace", "n1", nodes[4].address, "--force", "--dry-run").stderr
+    command = ("node", "replace", "n3", nodes[4].address, "--force")
+    refused = run(*command)
+    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "failure of zone a" in refused.stderr)
+    assert "replicas to move" in run(*command, "--yes").stdout
+    assert "already" in run(*command).stdout

@@ -7,6 +7,7 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit import options
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.errors import PreconditionFailed
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
 
@@ -19,7 +20,8 @@ def pages(admin: FakeAdmin, run: Run, monkeypatch: pytest.MonkeyPatch) -> admin_
     for number in (4, 5):
         cluster.nodes.add(node=number, name=f"n{number}", alive=True)
         cluster.shards[0].replicas.add(node=number, membership="voter")
-    for node, zone in zip(cluster.nodes, "abcab", strict=True):
+    cluster.nodes.add(node=6, name="n6", alive=True)
+    for node, zone in zip(cluster.nodes, "abcaba", strict=True):
         node.zone = zone
     settings = admin_pb2.NamespaceSettings(keys_max=990, eviction=admin_pb2.EVICTION_LRU)
     return admin.namespaces.namespaces.add(name="pages", keys=1000, used_bytes=4 << 20, settings=settings)
@@ -39,7 +41,13 @@ def changes(admin: FakeAdmin) -> int:
         ("cluster set replicas 1", "2 shards with 1 replica each, and lowers their failure tolerance from 2 to 0"),
         ("shard replicas remove 0 n5", "from 2 to 1"),
         ("shard replicas move 1 n3 n4", "zone a"),
-        ("node decommission n3", "2 of 3 zones"),
+        ("node decommission n3", "2 shards would not survive the failure of a zone"),
+        ("node decommission n5", "1 shard would not survive the failure of a zone"),
+        ("shard replicas add 1 n4", "zone a"),
+        ("shard replicas promote 1 n5", "zone b"),
+        ("node label n3 --zone a", "2 shards would not survive the failure of zone a"),
+        ("node label n3 --zone=", "lacks that label"),
+        ("node label n1 n2 --host h", "1 shard would not survive the failure of host h"),
     ],
 )
 def test_a_loss_needs_yes(run: Run, admin: FakeAdmin, command: str, loss: str) -> None:
@@ -61,6 +69,8 @@ def test_a_loss_needs_yes(run: Run, admin: FakeAdmin, command: str, loss: str) -
         "shard replicas move 1 n1 n4",
         "node decommission n4",
         "node drain n3",
+        "node label n3 --zone d",
+        "node label n1 n2 n3 --rack r1",
     ],
 )
 def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
@@ -95,3 +105,18 @@ def test_a_terminal_is_asked(
     monkeypatch.setattr(options, "has_terminal", lambda: True)
     assert "1,000 keys" in run("namespace", "drop", "pages", input=typed).stderr
     assert expected == changes(admin)
+
+
+@pytest.mark.parametrize("command", ["shard replicas move 1 n3 n4", "node decommission n3", "node label n3 --rack a"])
+def test_racks_count_like_zones(run: Run, admin: FakeAdmin, command: str) -> None:
+    """A cluster in one zone relies on its racks."""
+    for node in admin.clusters[0].nodes:
+        node.zone, node.rack = "z", node.zone
+    refused = run(*command.split())
+    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "rack" in refused.stderr)
+
+
+def test_a_refused_change_asks_nothing(run: Run, admin: FakeAdmin) -> None:
+    """The advice to add --yes would not help."""
+    admin.error = PreconditionFailed("too few hosts")
+    assert "too few hosts" in run("node", "decommission", "n3").stderr

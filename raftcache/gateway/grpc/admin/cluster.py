@@ -75,7 +75,9 @@ class ClusterService:
             force=request.force,
         )
         jobs = [each.job.id for each in submitted if each.job is not None]
-        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in submitted), jobs=jobs)
+        return admin_pb2.ReplaceNodeResponse(
+            description="\n".join(each.description for each in submitted), jobs=jobs, labels=submitted[-1].labels
+        )
 
     async def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
         """Removes a node that holds no replicas from the cluster. With `dry_run`, it only describes what it would
