@@ -62,7 +62,7 @@ namespaces: {}
 #   heal.after: 30m
 clusterSettings: {}
 # Whether an upgrade may evict stored keys or lower the failure tolerance. Otherwise it fails, and the log of its Job
-# says how much would be lost. Give it for one upgrade, with --set.
+# says how much would be lost. A lower backup.keep needs it too, to take effect. Give it for one upgrade, with --set.
 confirmLoss: false
 # Settings of each node, by section (docs/operating/settings.md). A change restarts the pods one at a time.
 #   limits: {value_bytes_max: 8MiB}

@@ -158,14 +158,17 @@ def save(
     "--keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True, help="Number of backups to keep."
 )
 @_rate_option(None)
+@yes_option
 @target_options
 @output_option
-def schedule(location: str, every: int, at: datetime, keep: int, rate: int | None, target: Target, output: str) -> None:
+def schedule(
+    *, location: str, every: int, at: datetime, keep: int, yes: bool, rate: int | None, target: Target, output: str
+) -> None:
     """Save regularly and delete old backups, until SIGTERM.
 
     Run it as a service, once for each cluster. It saves at once if the last due backup is missing, and retries after a
     failure. Each backup is read back and verified before an old one is deleted. Only scheduled backups of the same cluster
-    and interval are ever deleted.
+    and interval are ever deleted. If it finds several more than --keep, it keeps that many, unless you add --yes.
 
     From then on the cluster expects backups: `raftcache status` and an alert say when one is overdue.
 
@@ -176,7 +179,7 @@ def schedule(location: str, every: int, at: datetime, keep: int, rate: int | Non
     from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
 
     offset_ms = (at.hour * 60 + at.minute) * 60_000
-    plan = BackupSchedule(interval_ms=every, offset_ms=offset_ms, keep=keep, bytes_per_second=rate)
+    plan = BackupSchedule(interval_ms=every, offset_ms=offset_ms, keep=keep, bytes_per_second=rate, deletes_excess=yes)
     with suppress(KeyboardInterrupt), interrupt_on_termination():
         for archive, manifest in BackupScheduler(location, target, plan).run():
             _print_backup("verified", archive, manifest, output)

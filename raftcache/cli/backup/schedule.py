@@ -5,6 +5,7 @@
 Rules of this file:
 - The scheduler has no state of its own. The stored backups say what is left to do, so it may be killed at any moment.
 - A scheduled backup is marked as complete only after it has been verified.
+- It never waits for a confirmation, because no backup would be made meanwhile.
 - No failure of the cluster or the store ends it. It tries again, and the cluster raises the alert if that takes too long.
 """
 
@@ -42,6 +43,8 @@ class BackupSchedule:
     keep: int
     bytes_per_second: int | None
     """The rate limit of a backup: 0 for no limit, or None for the default, which follows the number of nodes."""
+    deletes_excess: bool = False
+    """Whether `keep` also applies if the scheduler finds many more backups at its start."""
 
     def period_of(self, time_ms: int) -> range:
         """Returns the milliseconds since 1970 from the last time at which a backup was due, at or before `time_ms`, to
@@ -60,6 +63,8 @@ class BackupScheduler:
         self._target = target
         self._schedule = schedule
         self._clock = SystemClock()
+        self._found: int | None = None
+        """The number of complete backups that the scheduler found at its start."""
 
     def run(self) -> Iterator[tuple[BackupArchive, BackupManifest]]:
         """Makes the backups, and yields each one once it is verified. It sleeps in between, and never ends."""
@@ -90,7 +95,12 @@ class BackupScheduler:
             save_backup(archive, self._target, resume=exists, verify=True, bytes_per_second=rate)
         manifest = archive.manifest()
         report_success(self._target, manifest)
-        self._series.delete_old(manifest, keep=self._schedule.keep)
+        keep, found = self._schedule.keep, self._found or 0
+        # A scheduler that is killed before it deletes leaves one backup too many.
+        if found > keep + 1 and not self._schedule.deletes_excess:
+            note(f"--keep {keep} would delete {found - keep} of {found} backups; {found} are kept until you add --yes")
+            keep = found
+        self._series.delete_old(manifest, keep=keep)
         return archive, manifest
 
     def _choose_archive(self) -> BackupArchive:
@@ -100,7 +110,10 @@ class BackupScheduler:
         with AdminClient(self._target) as admin:
             cluster = admin.cluster().cluster
         now_ms = self._clock.wall_ms()
-        for archive, manifest in self._series.backups_of(cluster):
+        backups = self._series.backups_of(cluster)
+        if self._found is None:
+            self._found = sum(manifest.complete for _, manifest in backups)
+        for archive, manifest in backups:
             if manifest.started_ms in self._schedule.period_of(now_ms):
                 return archive
             if not manifest.complete:

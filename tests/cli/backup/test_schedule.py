@@ -266,3 +266,18 @@ def test_a_backup_of_another_user_is_not_passed_over(
     assert ExitCode.OK == run("backup", "verify", location, older.name).exit_code
     nightly.now_ms += 24 * HOUR
     assert nightly.scheduler.back_up()[1].complete
+
+
+@pytest.mark.parametrize(("options", "expected"), [([], 4), (["--yes"], 1)])
+def test_a_lower_keep_needs_yes(
+    nightly: ScheduledCluster, run: Run, monkeypatch: pytest.MonkeyPatch, options: list[str], expected: int
+) -> None:
+    """Without it the scheduler still saves, and neither new backups nor restarts change the number that it keeps."""
+    monkeypatch.setattr(schedule.time, "sleep", Mock(side_effect=KeyboardInterrupt))
+    command = ("backup", "schedule", str(nightly.location), "--endpoints=127.0.0.1:1")
+    for _ in range(4):
+        run(*command)
+        nightly.sleep(24 * 3600)
+    told = [run(*command, "--keep=1", *options).stderr for _ in range(2)]
+    assert (expected, "05T120000Z") == (len(nightly.stored()), nightly.stored()[-1])
+    assert (not options) == ("3 of 4 backups" in told[1])

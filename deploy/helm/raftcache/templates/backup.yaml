@@ -81,6 +81,9 @@ spec:
             - {{ $location }}
             - --every={{ $backup.every }}
             - --keep={{ int $backup.keep }}
+            {{- if .Values.confirmLoss }}
+            - --yes
+            {{- end }}
             {{- /* As text, a rate of 0 differs from none. */}}
             {{- with get $backup "rate" | toJson | trimAll `"` }}
             - --rate={{ . }}
