@@ -15,6 +15,7 @@
 - `doctor`: health checks and support bundles.
 - `server`: commands that run or inspect one node, such as `serve` and `verify`.
 - `dev`: a development cluster on this machine.
+- `losses`: says how much data or failure tolerance a change would cost.
 - `terminal`: colour, line width and redrawing.
 - `toolkit`: what all commands share: options, connections, output and exit codes.
 

@@ -12,6 +12,5 @@
 - `jobs`: `raftcache jobs`, and the options of every command that submits a job.
 - `job_view`: formats jobs, and waits for one to end.
 - `settings`: `raftcache cluster show` and `set`.
-- `losses`: says how much data or failure tolerance a change would cost.
 - `namespace`: `raftcache namespace`.
 """

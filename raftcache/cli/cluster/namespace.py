@@ -133,7 +133,7 @@ def set_(name: str, settings: "admin_pb2.NamespaceSettings", yes: bool, target: 
     raftcache namespace set sessions --max-bytes 8GiB --default-ttl none
     raftcache namespace set default --max-bytes 4GiB --evict s3fifo
     """
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
 
     if not settings.ListFields():
         raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")
@@ -155,7 +155,7 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
     \b
     raftcache namespace drop sessions
     """
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
 
     # A script may repeat the command after the namespace is gone.
     with translate_errors(writes=False), suppress(NamespaceNotFound) if yes else nullcontext():

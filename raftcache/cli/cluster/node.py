@@ -165,7 +165,7 @@ def _submit_node_job(
 ) -> None:
     """Submits the job `action` (drain, undrain, decommission or label) for the named nodes or hosts, and reports it."""
     from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=not options.dry_run), AdminClient(options.target) as admin:
@@ -237,7 +237,7 @@ def replace(name: str, peer_address: str, force: bool, yes: bool, options: JobOp
     raftcache node replace n2 10.0.0.4:7401 --wait
     """
     from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     check_address(peer_address, "PEER_ADDRESS")

@@ -98,7 +98,7 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, opti
     `to` is the target of a move.
     """
     from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
     from raftcache.cli.cluster.status_view import find_node, find_shard
     from raftcache.cli.toolkit.admin_client import AdminClient
 

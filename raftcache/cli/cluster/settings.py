@@ -95,7 +95,7 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
     raftcache cluster set heal.after 30m
     """
     from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
     from raftcache.cli.cluster.job_view import wait_for_job
     from raftcache.cli.cluster.status_view import without_closed_shards
     from raftcache.cli.toolkit.admin_client import AdminClient

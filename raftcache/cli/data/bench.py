@@ -122,7 +122,7 @@ def bench(
     raftcache bench --clients 64 --duration 30s --read-ratio 0.9
     raftcache bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
-    from raftcache.cli.cluster import losses
+    from raftcache.cli import losses
     from raftcache.cli.cluster.namespace import fetch_namespace
 
     if seconds > SECONDS_MAX:
@@ -133,7 +133,9 @@ def bench(
     load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)
     with translate_errors(writes=False):
-        size_bytes = keys * (len(load.key(keys)) + size)
+        # A quota also counts each record's header, and the unused part of its page: as much again, up to 4 KiB.
+        record_bytes = len(load.key(keys)) + size + 64
+        size_bytes = keys * (record_bytes + min(record_bytes, 4096))
         confirm(losses.of_writes(fetch_namespace(target.namespace, target), keys=keys, size_bytes=size_bytes), yes=yes)
         measured = asyncio.run(_run(load, target, routing, keep=keep))
     if output == JSON:

@@ -3,9 +3,10 @@
 import re
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import losses
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.options import Target, confirm
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
 
@@ -24,7 +25,17 @@ def has_databases(admin: AdminClient) -> bool:
     return any(is_database(each.name) for each in listed.namespaces)
 
 
-def create_missing_database(admin: AdminClient, name: str) -> None:
+def prepare_namespace(admin: AdminClient, name: str, *, yes: bool) -> None:
+    """Creates a missing Redis database for an import, and asks if the import may evict stored keys.
+
+    Raises: `CliError`, `RaftCacheError`.
+    """
+    _create_missing_database(admin, name)
+    confirm(losses.of_import(admin.namespaces(name)[0]), yes=yes)
+    admin.restart_deadline()
+
+
+def _create_missing_database(admin: AdminClient, name: str) -> None:
     """Creates the namespace `name` without a limit, if it is a Redis database that does not exist yet.
 
     Raises: `CliError` if the user may not create it; `RaftCacheError`.

@@ -10,7 +10,7 @@ import click
 from raftcache.cli.toolkit.connect import open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
+from raftcache.cli.toolkit.options import Target, keys_options, text_bytes, yes_option
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, printable, write_json
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
 from raftcache.cli.transfer.parts import CollectionPart
@@ -56,9 +56,10 @@ def export(prefix: bytes | None, target: Target) -> None:
 @click.command("import")
 @click.argument("source", metavar="[FILE|URL]", default="-")
 @click.option("--resume", default="", metavar="TOKEN", help="Continue an import from Redis that printed TOKEN.")
+@yes_option
 @keys_options
 @output_option
-def import_keys(source: str, resume: str, target: Target, output: str) -> None:
+def import_keys(source: str, resume: str, yes: bool, target: Target, output: str) -> None:
     """Read keys from JSON lines or Redis.
 
     Takes what `raftcache export` writes, from FILE or standard input, and overwrites keys that exist. Lines that have expired are
@@ -67,6 +68,8 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
 
     From redis[s]://[USER@]HOST[:PORT][/N] it copies the keys of database N with their TTLs, by default to the namespace
     redis-N, where Redis clients find them. It asks for the password of USER, unless that is in REDISCLI_AUTH. This needs the extra `redis`.
+
+    It asks first if the namespace may evict stored keys to make room.
 
     Exit code 1: keys were evicted, or something could not be copied, such as a hash whose fields have TTLs.
 
@@ -80,17 +83,17 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
     if source.startswith(("redis://", "rediss://")):
         from raftcache.cli.transfer.redis_import import import_redis
 
-        import_redis(source, resume, target, output)
+        import_redis(source, resume, target, output, yes=yes)
     elif "://" in source:
         # The error for a missing file would quote the URL, with its password.
         raise click.UsageError("a URL begins with redis:// or rediss://")
     elif resume:
         raise click.UsageError("--resume is for an import from Redis")
     else:
-        _import_lines(click.File("rb")(source, ctx=click.get_current_context()), target, output)
+        _import_lines(click.File("rb")(source, ctx=click.get_current_context()), target, output, yes=yes)
 
 
-def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
+def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) -> None:
     """Writes the keys in a file of JSON lines into the cluster, skips those that have expired, and prints both counts.
 
     Raises: `CliError` that names the first line or key that fails.
@@ -98,10 +101,10 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.transfer.databases import (
         check_no_evictions,
-        create_missing_database,
         eviction_count,
         has_databases,
         is_database,
+        prepare_namespace,
     )
     from raftcache.cli.transfer.importer import ClusterClock, Importer
     from raftcache.cli.transfer.namespace_commands import NamespaceCommands
@@ -117,7 +120,7 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
-        create_missing_database(admin, namespace)
+        prepare_namespace(admin, namespace, yes=yes)
         evicted_before = eviction_count(target)
         importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client))
         importer.run(None if line.isspace() else changed.check(parse_line(line)) for line in lines)

@@ -86,12 +86,17 @@ def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
         ({"silent_shards": [2]}, "namespace set pages --max-bytes 1GiB"),
         ({"statistics_hidden": True}, "namespace set pages --max-bytes 1GiB"),
         ({}, "bench --namespace pages --timeout 2s"),
+        (
+            {"settings": {"keys_max": 0, "bytes_max": 5 << 20}},
+            "bench --namespace pages --keys 10000 --size 1B --timeout 2s",
+        ),
+        ({}, "import --namespace pages --timeout 2s"),
     ],
 )
 def test_an_indirect_or_uncertain_eviction_needs_yes(
     run: Run, pages: admin_pb2.Namespace, state: dict[str, Any], command: str
 ) -> None:
-    """A new policy enforces an old limit, unknown keys may exceed a new one, and a benchmark displaces real keys."""
+    """A new policy enforces an old limit, unknown keys may exceed a new one, and new keys displace stored ones."""
     pages.MergeFrom(admin_pb2.Namespace(**state))
     refused = run(*command.split())
     assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "evict" in refused.stderr)

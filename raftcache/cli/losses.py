@@ -45,6 +45,16 @@ def of_writes(namespace: admin_pb2.Namespace, *, keys: int, size_bytes: int) -> 
     return _eviction(namespace, namespace.settings, added_keys=keys, added_bytes=size_bytes)
 
 
+def of_import(namespace: admin_pb2.Namespace) -> str:
+    """Returns what `namespace` may evict to make room for an unknown amount of new keys."""
+    settings = namespace.settings
+    limits = [format_bytes(settings.bytes_max)] if settings.bytes_max else []
+    limits += [plural(settings.keys_max, "key")] if settings.keys_max else []
+    if limits and _reach(settings) and (namespace.keys or namespace.statistics_hidden or namespace.silent_shards):
+        return f"this evicts keys if namespace {namespace.name} outgrows {' or '.join(limits)}; it holds {_content(namespace)}"
+    return ""
+
+
 def _eviction(
     namespace: admin_pb2.Namespace, settings: admin_pb2.NamespaceSettings, *, added_keys: int, added_bytes: int
 ) -> str:
