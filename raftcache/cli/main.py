@@ -112,7 +112,7 @@ SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("list", "ls", "keys", "count", "range"), "scan"),
     **dict.fromkeys(("add", "incrby", "increment", "decr"), "incr"),
     **dict.fromkeys(("expire", "pexpire", "expireat"), "touch"),
-    **dict.fromkeys(("flushdb", "flushall"), "del-range"),
+    **dict.fromkeys(("flush", "flushdb", "flushall"), "del-range"),
     **dict.fromkeys(("subscribe", "psubscribe"), "watch"),
     **dict.fromkeys(("elect", "campaign"), "lock"),
     **dict.fromkeys(("snapshot", "save", "bgsave", "restore"), "backup"),
@@ -264,7 +264,7 @@ class RootGroup(click.Group):
                     hint=f"install the same wheel or source again with the extra [{extra}]; see `raftcache help install`",
                 ).show()
             ctx.exit(ExitCode.FAILURE)
-        except KeyboardInterrupt:
+        except (KeyboardInterrupt, click.Abort):
             click.echo("raftcache: interrupted", err=True)
             ctx.exit(ExitCode.INTERRUPTED)
 

@@ -102,14 +102,24 @@ def test_an_indirect_or_uncertain_eviction_needs_yes(
     assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "evict" in refused.stderr)
 
 
-@pytest.mark.parametrize(("typed", "expected"), [("y\n", 1), ("n\n", 0), ("\n", 0), ("", 0)])
+@pytest.mark.parametrize(
+    ("typed", "code"),
+    [("y\n", ExitCode.OK), ("n\n", ExitCode.PRECONDITION), ("\n", ExitCode.PRECONDITION), ("", ExitCode.INTERRUPTED)],
+)
 def test_a_terminal_is_asked(
-    run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch, typed: str, expected: int
+    run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch, typed: str, code: ExitCode
 ) -> None:
     """The default is no."""
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    result = run("namespace", "drop", "pages", input=typed)
+    assert "1,000 keys" in result.stderr
+    assert (code, code == ExitCode.OK) == (result.exit_code, changes(admin))
+
+
+def test_a_question_that_nobody_sees_is_not_asked(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A script that captures the output still passes its terminal on as standard input."""
     monkeypatch.setattr(options, "has_terminal", lambda: True)
-    assert "1,000 keys" in run("namespace", "drop", "pages", input=typed).stderr
-    assert expected == changes(admin)
+    assert "add --yes" in run("namespace", "drop", "pages", input="y\n").stderr
 
 
 @pytest.mark.parametrize("command", ["shard replicas move 1 n3 n4", "node decommission n3", "node label n3 --rack a"])
@@ -125,3 +135,4 @@ def test_a_refused_change_asks_nothing(run: Run, admin: FakeAdmin) -> None:
     """The advice to add --yes would not help."""
     admin.error = PreconditionFailed("too few hosts")
     assert "too few hosts" in run("node", "decommission", "n3").stderr
+    assert "cannot be dropped" in run("namespace", "drop", "default").stderr

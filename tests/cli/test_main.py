@@ -79,7 +79,9 @@ def test_a_misspelt_command_is_named_with_the_near_one(run: Run) -> None:
     assert (ExitCode.USAGE, True) == (result.exit_code, "Did you mean status?" in result.stderr)
 
 
-@pytest.mark.parametrize(("word", "meant"), [("set", "put"), ("delete", "del"), ("LS", "scan"), ("repl", "shell")])
+@pytest.mark.parametrize(
+    ("word", "meant"), [("set", "put"), ("delete", "del"), ("LS", "scan"), ("repl", "shell"), ("flush", "del-range")]
+)
 def test_a_command_of_other_stores_is_named_with_ours(word: str, meant: str, run: Run) -> None:
     """A command of another store gets our equivalent, since spelling alone would suggest `get` for `set`."""
     assert f"Did you mean {meant}?" in run(word, "k", "v").stderr

@@ -118,7 +118,8 @@ def confirm(loss: str, *, yes: bool) -> None:
     """
     if not loss:
         return
-    if not (yes or has_terminal()):
+    # A script that captures standard error would wait at a question that nobody sees.
+    if not (yes or (has_terminal() and sys.stderr.isatty())):
         raise CliError(loss, code=ExitCode.PRECONDITION, hint="that was not done; add --yes to confirm it")
     note(loss)
     if not (yes or click.confirm("Continue?", err=True)):
