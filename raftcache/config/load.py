@@ -330,7 +330,9 @@ def _parse_integer(setting: Setting, raw: object) -> int:
     """Parses a size, duration or count into an integer in the setting's unit. Raises: `ValueError`."""
     # TOML's true is Python's 1.
     if isinstance(raw, int) and not isinstance(raw, bool):
-        return parse_size(str(raw)) if setting.kind is SettingType.SIZE else raw
+        if raw and setting.kind is SettingType.SIZE:
+            raise ValueError(f'needs a unit, and quotes: write "{raw}B" for bytes, or use KiB, MiB, GiB or TiB')
+        return raw
     counts = {SettingType.COUNT: "1000", SettingType.COUNT_OR_AUTO: f"4 or {AUTO}"}
     examples = {SettingType.SIZE: SIZE_EXAMPLES, **counts}.get(setting.kind, DURATION_EXAMPLES)
     if not isinstance(raw, str):

@@ -117,7 +117,7 @@ def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
     [
         ("limits.value_bytes_max", "1XB", "\"1XB\" has the unknown unit 'XB'; write"),
         ("limits.value_bytes_max", "1GiB", '"1GiB" is out of range; the range is 1B to 16MiB'),
-        ("redis.database_bytes_max", 4, "4 needs a unit"),
+        ("redis.database_bytes_max", 4, '4 needs a unit, and quotes: write "4B"'),
         ("redis.database_bytes_max", "4", '"4" needs a unit'),
         ("limits.value_bytes_max", True, "true is not a number"),
         ("limits.value_bytes_max", 1.5, "1.5 is not a number"),

@@ -71,7 +71,5 @@ def eviction_count(target: Target) -> int:
 def check_no_evictions(target: Target, count_before: int) -> None:
     """Raises `CliError` if the `eviction_count` has risen during an import."""
     if eviction_count(target) > count_before:
-        hint = (
-            f"to keep all: raftcache namespace set {target.namespace or 'default'} --max-bytes SIZE, and import again"
-        )
+        hint = f"to keep all, raise its limit with `raftcache namespace set {target.namespace or 'default'}`, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)

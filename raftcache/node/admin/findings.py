@@ -50,7 +50,7 @@ NOTICES: Final = {
     "damage_found": "`raftcache events --level warning` names the files; see `raftcache help corruption`",
     "quarantined_data": "keep it until the cluster is healthy",
     "job_stalled": "`raftcache jobs show` says what it waits for; see `raftcache help stuck-change`",
-    "node_not_joined": "if you have decommissioned it, lower `--processes` instead; see `raftcache help cores`",
+    "node_not_joined": "run that command, or lower `--processes` if you have decommissioned that node; see `raftcache help cores`",
     "node_drained": "`raftcache node undrain` lets it lead again",
     "upgrade_unfinished": "finish it once you will not go back; see `raftcache help upgrade`",
     "pinned_near_limit": "more nodes do not help: give its nodes more room, or make it sharded; see `raftcache help hot-shard`",
