@@ -59,11 +59,17 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
     _check_names(names, channels=kind == PLAIN)
     env.relay.require_cluster()
 
+    def disconnect(done: Callable[[object], None], error: RaftCacheError) -> None:
+        # Client libraries subscribe again after a lost connection, but never after an error reply.
+        env.limiter.on_refused(client.connection.address, "", f"a new subscriber is disconnected: {error}")
+        client.connection.abort()
+        done(error)
+
     def leased(done: Callable[[object], None], error: RaftCacheError | None) -> None:
         if error is None:
             env.pacer.run(_add_subscriptions(client, kind, names), done)
         else:
-            done(error)
+            disconnect(done, error)
 
     def subscribe(done: Callable[[object], None]) -> None:
         client.services.pubsub.nodes.acquire_lease(partial(leased, done))
@@ -77,7 +83,7 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
 
     def watching(done: Callable[[object], None], error: RaftCacheError | None) -> None:
         if error is not None:
-            done(error)
+            disconnect(done, error)
             return
         # Keep the watcher open while the names before the keyspace channel are subscribed.
         client.services.pubsub.keyspace_subscriptions += 1

@@ -46,7 +46,7 @@ def test_a_count_without_a_node_that_keeps_its_subscribers_is_an_error() -> None
 
 @pytest.mark.parametrize("grantors_restart", [False, True])
 def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grantors_restart: bool) -> None:
-    """No command fails at the other nodes, and later ones do not wait. The node itself takes no new subscriber."""
+    """No command fails at the other nodes, and later ones do not wait."""
     servers = RedisServers()
     away, *others = servers.nodes
     holder = servers.connect(away)
@@ -61,7 +61,17 @@ def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grant
     before_ns = others[0].clock.monotonic_ns()
     assert [[b"lock", 1], 1] == wire.pipeline("PUBSUB NUMSUB lock", "PUBLISH lock m")
     assert before_ns == others[0].clock.monotonic_ns()
-    assert "TRYAGAIN" in servers.connect(away).call("SUBSCRIBE lock")
+
+
+@pytest.mark.parametrize("command", ["SUBSCRIBE c", "PSUBSCRIBE __key*"])
+def test_a_cut_off_node_disconnects_a_new_subscriber_without_a_reply(command: str) -> None:
+    """After an error reply, RQ and ioredis would run on without their subscriptions."""
+    servers = RedisServers()
+    servers.nodes.isolate(servers.nodes[1])
+    wire = servers.connect(servers.nodes[1])
+    wire.send(command, "PING")
+    servers.until(lambda: wire.closed or bool(wire.received))
+    assert (True, b"") == (wire.closed, wire.received)
 
 
 def test_a_node_behind_a_broken_link_is_not_left_out() -> None:
