@@ -22,6 +22,8 @@ ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 ALLOWED_CALLS = {
     "read": {"x86_64": 0, "aarch64": 63},
     "write": {"x86_64": 1, "aarch64": 64},
+    "readv": {"x86_64": 19, "aarch64": 65},
+    "writev": {"x86_64": 20, "aarch64": 66},
     "setitimer": {"x86_64": 38, "aarch64": 103},
     "brk": {"x86_64": 12, "aarch64": 214},
     "mmap": {"x86_64": 9, "aarch64": 222},

@@ -233,6 +233,7 @@ import ctypes, os, runpy, socket, sys
 process, parent, libc = runpy.run_path(sys.argv[1]), os.getppid(), ctypes.CDLL(None)
 system = os.uname()
 process["confine"]()
+os.readv(0, []), os.writev(1, [])  # The stdio of musl needs these.
 for attempt in "os.unlink('data')", "os.truncate('data', 0)", "open('data')", "os.kill(parent, 0)", "socket.socket()", "os.fork()":
     try:
         eval(attempt)
