@@ -52,6 +52,7 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partitions, "SWIZZLE_SECONDS", (0.0, 0.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OF_LINKS)
 async def test_a_bad_network_is_bad_until_it_is_healed_and_good_afterwards(tmp_path: Path, name: str) -> None:
     """Every link fault changes some link while it is active, and none afterwards."""

@@ -15,6 +15,7 @@ from tests.framework.cli.shell import Run
 DURATION_NAME = re.compile(r"duration|ttl|timeout|interval|wait|since|every|expires|after|delay|seconds|\bage\b")
 
 
+@pytest.mark.slow
 def test_no_option_takes_a_duration_without_a_unit(run: Run) -> None:
     """Options are found by their names and placeholders, so a new one with a parser of its own is checked, too."""
     options = [

@@ -58,6 +58,7 @@ def test_a_loss_needs_yes(run: Run, admin: FakeAdmin, command: str, loss: str) -
     assert (ExitCode.OK, True, 1) == (done.exit_code, loss in done.stderr, changes(admin))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

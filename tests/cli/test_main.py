@@ -30,6 +30,7 @@ def test_the_list_of_commands_says_what_their_own_help_says() -> None:
             assert (ALL[name,].help or "").startswith(about), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
 def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run) -> None:
     """The help of every command contains an example."""
@@ -43,6 +44,7 @@ def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run)
             assert parameter.help, f"{path}: {parameter.name} has no help"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path", [path for path, command in ALL.items() if not isinstance(command, click.Group)], ids=" ".join
 )

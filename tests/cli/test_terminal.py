@@ -32,6 +32,7 @@ def troubled(admin: FakeAdmin) -> str:
     return admin.address
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES, ids=["short", "pod", "domain", "extreme"])
 def test_status_leads_with_the_problems_and_fits_100_columns(name: str, run: Run, admin: FakeAdmin) -> None:
     """It holds with long names and 1,024 shards. The worst shard comes first, and no advised command is broken."""
@@ -47,6 +48,7 @@ def test_status_leads_with_the_problems_and_fits_100_columns(name: str, run: Run
     assert lines[-1].startswith("1,009 more shards, 1,008 of them in need of attention")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES, ids=["short", "pod", "domain", "extreme"])
 @pytest.mark.parametrize(("group", "column"), [("node", "PEERS"), ("shard", "COMMIT")])
 def test_a_list_fits_100_columns_unless_it_is_wide(

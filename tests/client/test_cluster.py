@@ -109,6 +109,7 @@ async def test_bad_requests_are_told_apart(rc: Any) -> None:
         await rc.put("k", bytes(2 << 20))
 
 
+@pytest.mark.slow
 async def test_scans_go_through_all_shards_in_key_order(rc: Any, name: str) -> None:
     """Scans return keys in order over several pages, by prefix or range, with or without values."""
     count = 2_300
@@ -125,6 +126,7 @@ async def test_scans_go_through_all_shards_in_key_order(rc: Any, name: str) -> N
     assert [] == [entry async for entry in rc.scan(prefix=f"{name}//")]
 
 
+@pytest.mark.slow
 async def test_a_batch_goes_to_all_shards_at_once(rc: Any, name: str) -> None:
     """A batch over all shards returns its results and errors in order."""
     keys = [f"{name}{i}" for i in range(200)]

@@ -158,6 +158,7 @@ def typed(cluster: Cluster, *words: str) -> Result:
     )
 
 
+@pytest.mark.slow
 def test_the_lease_commands_work(cluster: Cluster, name: str) -> None:
     """The `raftcache lease` commands work, and exit with code 3 for a lease that does not exist."""
     lease = typed(cluster, "lease", "grant", name, "--ttl", "10m").output.strip()

@@ -94,6 +94,7 @@ def test_ranges_and_cached_results_stay_in_their_namespace(cluster: Cluster) -> 
         assert outside.delete("spared")
 
 
+@pytest.mark.slow
 def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> None:
     """The same deletes leave the same keys, also where a range is empty or reversed."""
     if not shutil.which("etcd"):

@@ -57,6 +57,7 @@ def test_the_grpcio_server_sends_the_same_events(ours: Told, tmp_path: Path) -> 
         assert ours == told_by(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: watches are not compared with it")
 def test_etcd_sends_the_same_events(ours: Told, tmp_path: Path) -> None:
     """etcd agrees on bounds, order within a transaction, versions, previous values and deletes of absent keys."""

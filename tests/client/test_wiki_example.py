@@ -87,6 +87,7 @@ def test_concurrent_edits_are_limited_and_none_is_lost(wikis: list[str]) -> None
     assert [number for number, edit in enumerate(edits) if edit.status == 200] == kept
 
 
+@pytest.mark.slow
 def test_an_edit_in_one_copy_is_streamed_by_the_other(wikis: list[str]) -> None:
     """An edit in one process reaches the event stream of the other, whose watch is open once the headers arrive."""
     with closing(HTTPConnection(wikis[0])) as connection:

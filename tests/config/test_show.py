@@ -5,6 +5,8 @@ import re
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from raftcache.config import Config, TlsSection, default, diff, effective, load, sample
 
 SAMPLE = Path(__file__).parents[2] / "deploy" / "raftcache.toml"
@@ -43,6 +45,7 @@ def test_the_default_dump_has_every_setting() -> None:
         assert set(getattr(Config(), section).__dataclass_fields__) == set(table)
 
 
+@pytest.mark.slow
 def test_every_setting_is_read_by_somebody() -> None:
     """The name of every setting occurs in the code, so no setting is without effect."""
     package = Path(__file__).parents[2] / "raftcache"

@@ -88,6 +88,7 @@ def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
     assert "it timed out waiting for a connection between node n4 and the shard's leader n2" == job.note
 
 
+@pytest.mark.slow
 def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
     """Healing skips a spare that the shard's leader cannot reach, and `status` names the link until another node
     joins.

@@ -199,6 +199,7 @@ def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
     nodes.until(lambda: first.leads(CATALOG), "the leadership to come home")
 
 
+@pytest.mark.slow
 def test_a_drain_spreads_the_leaderships() -> None:
     """A drain spreads the node's leaderships evenly over the other voters."""
     nodes = InProcessCluster(3, shards=12)
@@ -244,6 +245,7 @@ def test_a_job_unquiesces_the_groups_that_it_needs(spec: JobSpec) -> None:
     assert "done" == ended(nodes).state
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_drained_and_decommissioned() -> None:
     """A dead node can be drained and decommissioned without responding."""
     nodes = cluster()
@@ -375,6 +377,7 @@ def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
     assert "done" == ended(nodes).state
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
     """A drain waits for a node that was cut off only recently and may still lead, and an earlier absence does not
     count.
@@ -402,6 +405,7 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     assert "node n4 is down, full or stuck" == ended(nodes).note
 
 
+@pytest.mark.slow
 def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
     """A node stays ready while its new, empty replica knows no leader yet."""
     nodes = cluster()

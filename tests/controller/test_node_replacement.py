@@ -126,6 +126,7 @@ def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessClus
     nodes.until(lambda: new.server.engine is not None, "the successor to join")
 
 
+@pytest.mark.slow
 def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: InProcessCluster) -> None:
     """A successor that loses its disk while it is being filled is itself replaced."""
     first = empty_node(nodes, at=nodes[3])

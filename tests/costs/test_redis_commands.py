@@ -266,6 +266,7 @@ def test_the_full_sizes_are_the_real_limits() -> None:
     )
 
 
+@pytest.mark.slow
 def test_every_template_is_a_valid_command() -> None:
     """A load that is refused for its syntax would cost nothing, and prove nothing."""
     servers, small = RedisServers(1, limits=LIMITS), replace(SIZES, value_bytes=1)

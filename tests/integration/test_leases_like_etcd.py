@@ -15,6 +15,7 @@ from raftcache.statemachine.operations import Delete, GetLease, GrantLease, Keep
 from tests.framework.statemachine.leases import KEYS, LeasingShard, reason_of
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: leases are NOT compared with it")
 def test_leases_behave_as_in_etcd(tmp_path: Path) -> None:
     """Both systems use our lease ids, and no time passes, because etcd counts whole seconds on its own clock."""

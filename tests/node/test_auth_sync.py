@@ -70,6 +70,7 @@ def attach(node: InProcessNode) -> tuple[Authorizer, AuthSync]:
     return authorizer, AuthSync(node.server, authorizer, grace_ms=GRACE_MS)
 
 
+@pytest.mark.slow
 def test_switching_on_refuses_only_strangers() -> None:
     """The node decides by the new table as soon as it has it, before it has read the catalog."""
     cluster = Cluster()
@@ -109,6 +110,7 @@ def test_node_that_is_cut_off_says_so_and_refuses_after_its_grace_period() -> No
     assert ("ok", {}) == (cluster.outcome(), cluster.sync.problems())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_on", [True, False], ids=["revoked", "switched on"])
 @pytest.mark.parametrize("is_cut_off", [False, True])
 def test_paused_node_asks_the_catalog_before_it_decides(was_on: bool, is_cut_off: bool) -> None:

@@ -80,6 +80,7 @@ def test_a_node_that_missed_a_conversion_never_uses_the_original(kind: str, monk
     assert (6, [b"price"]) == (scene.wire.call("DBSIZE"), scene.old_keys())
 
 
+@pytest.mark.slow
 def test_a_request_without_an_epoch_gets_that_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader does not put its own, newer epoch in its place."""
     scene = Scene()
@@ -89,6 +90,7 @@ def test_a_request_without_an_epoch_gets_that_of_its_node(monkeypatch: pytest.Mo
     assert isinstance(scene.nodes.ask(scene.third, put).result, NamespaceChanged)
 
 
+@pytest.mark.slow
 def test_an_outdated_command_is_not_committed_along_with_current_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader runs the three commands in one batch, because they name the same number."""
     scene = Scene()
@@ -140,6 +142,7 @@ def test_a_repeated_flush_spares_the_original_of_a_conversion() -> None:
     assert (b"new", [b"price"]) == (scene.wire.call("GET price"), scene.old_keys())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [["SET price 1"], ["FLUSHDB", "SET price 1"]], ids=["timeout", "flush"])
 def test_a_conversion_fails_if_its_suspension_has_ended(commands: list[str]) -> None:
     """A write that is acknowledged while the conversion stalls between its two phases stays readable."""
@@ -161,6 +164,7 @@ def test_a_conversion_fails_if_its_suspension_has_ended(commands: list[str]) -> 
     assert b"1" == scene.wire.call("GET price")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pinned", "sharded"])
 def test_readers_and_waiting_workers_outlast_a_conversion(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their commands were grouped for the other kind of database, and still keep their order."""
@@ -181,6 +185,7 @@ def test_readers_and_waiting_workers_outlast_a_conversion(kind: str, monkeypatch
     assert [[b"jobs", b"x"], [b"{q}2", b"y"]] == worker.replies(1) + tagged.replies(1)
 
 
+@pytest.mark.slow
 def test_a_conversion_ends_the_commands_that_need_one_shard(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would no longer be atomic."""
     scene = Scene()
@@ -211,6 +216,7 @@ def test_outdated_and_current_writes_are_judged_apart() -> None:
     assert [NamespaceChanged, WriteResult, NamespaceChanged] == [type(each.result) for each in asked]
 
 
+@pytest.mark.slow
 def test_a_conversion_is_refused_after_any_change_but_an_expiry() -> None:
     """The original keeps its name and serves again, so no acknowledged write is left behind."""
     scene = Scene()
@@ -227,6 +233,7 @@ def test_a_conversion_is_refused_after_any_change_but_an_expiry() -> None:
     assert b"new" == scene.wire.call("GET price")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_released", [True, False])
 def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> None:
     """The copy has no locks, and would give them to somebody else. Locks of other namespaces do not count."""
@@ -257,6 +264,7 @@ def test_a_delayed_conversion_does_not_take_the_copy_of_a_later_one() -> None:
         scene.convert(versions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "options"), [("drop", {}), ("rename", {"new_name": OLD})])
 def test_a_name_stays_while_a_shard_still_serves_it(
     method: str, options: dict[str, str], monkeypatch: pytest.MonkeyPatch

@@ -53,6 +53,7 @@ def serves(node: InProcessNode) -> bool:
     return is_serving(readiness_checks(node.server, draining=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_replicas", [True, False], ids=["the leader", "a node without replicas"])
 def test_only_the_node_that_is_cut_off_stops_serving(has_replicas: bool) -> None:
     """A node fails the health check while it is cut off, and the others pass it throughout the election."""

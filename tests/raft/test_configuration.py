@@ -58,6 +58,7 @@ def relevant(current: Configuration, change: ConfigurationChange) -> Configurati
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(200))
 @given(configurations(), changes())
 def test_a_change_ends_where_single_steps_would(current: Configuration, change: ConfigurationChange) -> None:

@@ -188,6 +188,7 @@ def ticks_until_campaign(shell: Shell) -> int:
     raise AssertionError("no campaign in 100 ticks")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE], ids=["follower", "candidate"])
 def test_election_timeouts_are_spread_over_the_whole_range(role: RaftRole) -> None:
     """§5.2: over many draws every timeout from T to 2T-1 ticks occurs, and no other."""
@@ -362,6 +363,7 @@ FIGURE_7 = {
 """Figure 7 of the paper without the first entry, which is the synthetic snapshot here."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("follower_log", FIGURE_7.values(), ids=FIGURE_7.keys())
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
 def test_every_log_of_figure_7_converges(follower_log: tuple[int, ...], pre_vote: bool) -> None:

@@ -587,6 +587,7 @@ def test_pitfall_27_snapshots_do_not_come_in_storms() -> None:
     assert len(sent) == 2
 
 
+@pytest.mark.slow
 def test_pitfall_28_slow_follower_costs_bounded_memory_and_no_latency() -> None:
     """One follower is silent for a long time: what is in flight to it stays bounded, and commits go on each time."""
     cluster = Cluster(3, inflight_messages_max=4)

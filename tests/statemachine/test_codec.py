@@ -111,6 +111,7 @@ def test_each_flag_of_an_operation_round_trips(operation: Operation) -> None:
     assert operation == decode_operation(encode_operation(operation))
 
 
+@pytest.mark.slow
 @given(RESULTS)
 def test_a_result_round_trips(result: Result) -> None:
     """Every result decodes to what was encoded, including the reserved fields of its entries."""

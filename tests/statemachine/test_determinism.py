@@ -148,6 +148,7 @@ def findings(source: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
 def test_nothing_in_the_state_machine_depends_on_the_interpreter(path: Path) -> None:
     """The state machine's source uses no clock, randomness, environment, hash order or float."""

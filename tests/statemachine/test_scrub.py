@@ -63,6 +63,7 @@ def test_state_that_was_just_loaded_is_sound_and_compares_equal() -> None:
     assert running.machine.table_hashes() == restarted.machine.table_hashes()
 
 
+@pytest.mark.slow
 def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
     """A scrub pass ends even if keys are added faster than it reads them."""
     shard = filled()

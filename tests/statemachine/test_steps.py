@@ -257,6 +257,7 @@ def test_end_of_a_large_lease_does_not_keep_all_its_values(monkeypatch: pytest.M
     assert shard.machine.revision == history.floor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revoked", [True, False], ids=["revoked", "expired"])
 def test_end_of_a_large_lease_pauses_and_stays_atomic(revoked: bool) -> None:
     """No step reads all values of the lease. Its keys vanish together, are reported together, and the state is as without pauses."""

@@ -184,6 +184,7 @@ def test_a_directory_that_cannot_be_written_is_explained(error: int, expected: t
     open_directory((disk, "data"), 42).close()
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_operation_of_the_first_start_leaves_a_directory_that_starts() -> None:
     """Whatever the crash left, the next start works; once an identity was returned it stays."""
     for seed in range(3):

@@ -47,6 +47,7 @@ def test_every_event_in_the_code_is_in_the_table() -> None:
     assert [] == unknown
 
 
+@pytest.mark.slow
 def test_every_event_in_the_table_is_used_in_the_code() -> None:
     """Every event in the table occurs in the code, so nobody waits for an event that never comes."""
     source = "\n".join(path.read_text() for path in PACKAGE.rglob("*.py") if path.name != "names.py")

@@ -34,6 +34,7 @@ def test_message_comes_out_as_it_went_in(kind: type, data: st.DataObject) -> Non
     assert repr(decoded) == repr([(shard, message)])
 
 
+@pytest.mark.slow
 @given(sections)
 def test_section_comes_out_with_heartbeats_first_and_the_rest_in_order(
     section: list[tuple[ShardId, Message]],
@@ -68,6 +69,7 @@ def test_cut_section_is_refused(section: list[tuple[ShardId, Message]], data: st
         decode_section(encoded[: data.draw(st.integers(0, len(encoded) - 1))])
 
 
+@pytest.mark.slow
 @given(sections, st.binary(min_size=1, max_size=60))
 def test_trailing_bytes_are_refused(section: list[tuple[ShardId, Message]], more: bytes) -> None:
     """A section with bytes after its last message is refused."""

@@ -274,6 +274,7 @@ RAFT_FRAME = bytes(encode_frame(FrameType.RAFT, section((ShardId(1), heartbeat()
 GOOD_SECTION = section((ShardId(1), heartbeat()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stream", "words"),
     [

@@ -221,6 +221,7 @@ async def test_lesser_frame_size_of_the_two_counts() -> None:
         await one.until(lambda: ("peer_message_too_large", {"peer": TWO, "frame_bytes_max": 200_000}) in one.reports)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [-RPC_HEADER_BYTES, 0, 1, 4 * MIB])
 async def test_response_larger_than_a_frame_comes_in_parts(more: int) -> None:
     """Responses larger than a frame arrive in parts, interleaved with other responses."""

@@ -357,6 +357,7 @@ async def test_shutdown_ends_what_is_on_its_way() -> None:
         assert results == [False]
 
 
+@pytest.mark.slow
 @given(shards, install_snapshots, u64, st.binary(max_size=64))
 def test_beginning_survives_the_wire(shard: ShardId, message: InstallSnapshot, size: int, digest: bytes) -> None:
     """The first frame of a snapshot round-trips, and is refused if truncated."""

@@ -146,6 +146,7 @@ async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -
         assert two.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("usages", "words"),
     [((), "lacks serverAuth"), (SERVER_AND_CLIENT, "none of the names in tls.node_names")],

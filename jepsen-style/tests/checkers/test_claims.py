@@ -25,6 +25,7 @@ shapes = st.builds(
 # --- Witness ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [register_history, list_history, counter_history])
 @given(seed=seeds, shape=shapes)
 def test_a_right_order_is_accepted(make: Callable[[random.Random, Shape], list[Op]], seed: int, shape: Shape) -> None:

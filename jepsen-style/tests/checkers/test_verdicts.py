@@ -121,6 +121,7 @@ def test_a_key_that_was_only_read_is_what_all_others_are() -> None:
 # --- The smallest counter-example -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(seeds)
 def test_a_counterexample_is_a_violation_of_its_own_and_has_nothing_to_spare(seed: int) -> None:
     """It is found in a long history, fails by trying all orders, and each of its answers is needed."""

@@ -268,6 +268,7 @@ def test_a_backup_of_another_user_is_not_passed_over(
     assert nightly.scheduler.back_up()[1].complete
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "expected"), [([], 4), (["--yes"], 1)])
 def test_a_lower_keep_needs_yes(
     nightly: ScheduledCluster, run: Run, monkeypatch: pytest.MonkeyPatch, options: list[str], expected: int

@@ -42,6 +42,7 @@ def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
     return nodes
 
 
+@pytest.mark.slow
 def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: InProcessCluster) -> None:
     """A decommissioned node reports the end of its own job although it has left the cluster."""
     assert "replicas to move: 2 (dry run" in run("node", "decommission", "h", "--dry-run", "--wait").stdout
@@ -137,6 +138,7 @@ def test_wait_for_a_replica_count_fails_if_hosts_are_too_few(nodes: InProcessClu
     assert 0 == run("cluster", "set", "replicas", "3", "--wait").exit_code
 
 
+@pytest.mark.slow
 def test_a_replacement_in_another_zone_needs_yes(run: Run, nodes: InProcessCluster) -> None:
     """The first labels, a replacement within the zone and a repeated command cost nothing."""
     for name, zone in {"n1": "a", "n2": "b", "n3": "c", "n4": "a"}.items():

@@ -40,6 +40,7 @@ def test_every_part_of_a_transaction_can_be_written() -> None:
     assert [ops.delete("k").message] == [operation.message for operation in otherwise]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("document", "problem"),
     [

@@ -50,6 +50,7 @@ def test_a_value_goes_through_pipes_byte_by_byte(cluster: Shell, tmp_path: Path)
     assert b"" == cluster("get", "empty")
 
 
+@pytest.mark.slow
 def test_a_name_that_is_no_text_is_refused_by_the_real_shell_too(cluster: Shell) -> None:
     """A real process refuses an argument that is not UTF-8, however Python decodes it."""
     command = [*map(os.fsencode, cluster.command("get")), b"\xff\xfe"]

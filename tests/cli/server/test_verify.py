@@ -182,6 +182,7 @@ def test_the_folder_above_a_data_directory_points_to_it(run: Run, data: Path) ->
     assert f"did you mean {data}?" in run("verify", str(data.parent)).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "reason"),
     [("replicas/2/state-*/data.mdb", "data.mdb: it is missing"), ("log/hard_state.*", "hard_state")],

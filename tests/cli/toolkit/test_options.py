@@ -77,6 +77,7 @@ def test_a_running_development_cluster_is_found(state_home: Path, tmp_path: Path
     assert state_home.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -150,6 +150,7 @@ def test_a_temporary_key_has_the_slot_and_the_prefix_of_its_key(key: bytes) -> N
     assert (slot_of(key), key[:400]) == (slot_of(temporary), temporary[: min(400, len(key))])
 
 
+@pytest.mark.slow
 def test_a_file_that_lacks_a_part_changes_no_key(space: Space) -> None:
     """That holds if the file ends early, or lacks its first or a middle line. The whole file replaces the key."""
     space.push("l", 200)
@@ -282,6 +283,7 @@ def output_of(endpoints: str, *words: str, stdin: str | bytes = "") -> str:
     return CliRunner().invoke(main, [*words, "--endpoints", endpoints, "--timeout", "60s"], stdin).output
 
 
+@pytest.mark.slow
 def test_commands_in_the_default_namespace_point_to_the_redis_databases(endpoints: str) -> None:
     """An import creates a Redis database, names its namespace, and warns if Redis clients will not see its keys."""
     plain, hash_ = '{"key": "k", "value": "v"}', '{"key": "h", "type": "hash", "elements": [["f", "v"]]}'
@@ -310,6 +312,7 @@ def test_an_rdb_file_is_recognised() -> None:
     assert "raftcache import redis://" in output_of("127.0.0.1:1", "import", stdin=b"REDIS0010\xfa\tredis-ver")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["del-range --all", "namespace drop {}", "namespace set {} --max-bytes 4B --evict lru"]
 )

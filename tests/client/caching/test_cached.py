@@ -62,6 +62,7 @@ def test_one_of_many_clients_computes(cluster: Cluster, client: Client, monkeypa
         assert [[True, 1]] * 6 == list(pool.map(caller, range(6)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_tag", [False, True])
 def test_an_invalidation_discards_the_computation_in_progress(client: Client, by_tag: bool) -> None:
     """A result is not cached if its key was invalidated while the function was running."""

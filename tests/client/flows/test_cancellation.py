@@ -26,6 +26,7 @@ async def rc(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["request", "response"])
 @pytest.mark.parametrize("kind", ["lock", "lease", "cached"])
 async def test_no_lease_is_left_wherever_a_task_is_cancelled(

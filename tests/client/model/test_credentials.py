@@ -64,6 +64,7 @@ def test_arguments_override_the_url() -> None:
     assert basic(b"ada:two") == header(url, password="two") == header("raftcache://ada@localhost", password="two")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("endpoints", "arguments", "advice"),
     [

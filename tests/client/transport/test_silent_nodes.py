@@ -223,6 +223,7 @@ def _quick_rechecks(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "RECHECK_EVERY_SECONDS", 0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_quick_rechecks")
 @pytest.mark.parametrize("batch", [False, True])
 async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch: bool) -> None:

@@ -589,6 +589,7 @@ async def test_a_node_that_breaks_the_protocol_loses_its_calls(kind: Any) -> Non
         assert "violated HTTP/2" in failure.error.message
 
 
+@pytest.mark.slow
 @each_transport
 async def test_a_silent_connection_is_detected_by_pings(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
     """A connection that acknowledges no ping is closed, even if its call has no deadline in sight."""
@@ -666,6 +667,7 @@ def replies(head: Fields, body: bytes = b"", trailers: Fields | None = None, *, 
 HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [False, True])
 @pytest.mark.parametrize(
     ("reply", "expected", "says"),

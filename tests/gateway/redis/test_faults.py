@@ -66,6 +66,7 @@ def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
     assert [b"OK", b"OK"] == wire.replies(2)
 
 
+@pytest.mark.slow
 def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
     """It takes a new number, and its first attempt is refused when it arrives after all."""
     servers = RedisServers()

@@ -167,6 +167,7 @@ def test_a_collection_that_changes_in_redis_is_named(both: Both, monkeypatch: py
     assert "the list b'list' changed while it was read" in both.run("import", both.url, code=ExitCode.FAILURE)
 
 
+@pytest.mark.slow
 def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
     """An interrupted import resumes from its token, and another import refuses that token."""
     both.old.mset({f"k{number}": number for number in range(600)})
@@ -198,6 +199,7 @@ def test_a_namespace_that_is_too_small_fails_the_import(both: Both, tmp_path: Pa
     assert "the namespace is full" in both.run("import", origin, "--namespace", source, code=ExitCode.FAILURE)
 
 
+@pytest.mark.slow
 def test_a_resumed_import_remembers_its_losses(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
     """The run that ends the import fails, although it has refused no key itself."""
     both.old.mset({f"k{number}": number for number in range(600)})
@@ -272,6 +274,7 @@ def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
     assert ("refused b'secret': Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
 
 
+@pytest.mark.slow
 def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys that it may not write fail the command and stop no others. For a missing namespace it is told what to do."""
     both.old.mset({f"{prefix}:{number}": 1 for prefix in ("app", "other") for number in range(15)})

@@ -227,6 +227,7 @@ def test_errors_of_commands_are_those_of_redis(redis: socket.socket) -> None:
     assert [] == differences(redis, pipelines)
 
 
+@pytest.mark.slow
 def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:
     """Script errors equal those of Redis, including line numbers and errors of the libraries written in Lua."""
     sources = [source.replace("\\N", "\n").encode() for source in FAILING_SCRIPTS]
@@ -259,6 +260,7 @@ def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
     assert not GlobPattern(b"a*" * 100 + b"b").matches(b"a" * 400)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int) -> None:
     """Confirmations, the commands allowed to a subscriber and published messages have the same bytes as in Redis."""

@@ -105,6 +105,7 @@ class BrokenSink:
         self._called("ended")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", ["accepts_events", "created", "changed", "progressed", "ended"])
 def test_an_error_in_a_sink_ends_only_its_own_watcher(servers: RedisServers, broken: str) -> None:
     """It is reported as a bug, and the node and the other watchers go on."""

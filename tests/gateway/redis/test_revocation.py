@@ -43,6 +43,7 @@ def finish(servers: SecuredServers, wire: Wire) -> list[bytes]:
     return keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revoke", REVOCATIONS.values(), ids=REVOCATIONS)
 def test_exec_loses_its_rights_after_its_connection_was_aborted(revoke: Revocation) -> None:
     """A client can have its connection aborted on purpose, by falling behind as a subscriber."""

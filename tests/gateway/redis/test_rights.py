@@ -245,6 +245,7 @@ def test_a_source_and_a_target_each_need_their_own_right(servers: SecuredServers
             assert (source_needs in source and target_needs in target) == (not refusal_of(wire, command)), command
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_commands_use_only_the_keys_that_they_declare(servers: SecuredServers, monkeypatch: pytest.MonkeyPatch) -> None:
     """As in CVE-2023-41053, a command could otherwise reach a key that was never checked."""

@@ -63,6 +63,7 @@ def grants(*accesses: str, prefix: bytes = b"m:") -> dict[str, Any]:
     return {"keys": [{"access": access, "namespace": "shop", "prefix": prefix} for access in accesses]}
 
 
+@pytest.mark.slow
 def test_every_change_can_be_repeated_and_shows_no_hash(one: AuthCluster) -> None:
     """The second call of each succeeds, writes nothing and logs no event; no response holds a hash or password."""
     token, said, events = new_token(), "", one.nodes[1].observer

@@ -116,6 +116,7 @@ def test_voter_that_is_behind_can_be_replaced() -> None:
     assert ({1, 2, 4}, 1) == (voters(nodes[1]), status(nodes).failure_tolerance)
 
 
+@pytest.mark.slow
 def test_follower_that_answers_only_heartbeats_stops_counting() -> None:
     """A burst of writes that a follower has missed changes nothing at first, but it does if the lag lasts."""
     nodes = led_by_first()
@@ -148,6 +149,7 @@ def test_follower_whose_log_takes_no_entries_is_no_spare() -> None:
     nodes.until(lambda: status(nodes).failure_tolerance == 0, "the full disk to be noticed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "full", "cause"),
     [
@@ -164,6 +166,7 @@ def test_job_says_where_its_snapshot_fails(spec: JobSpec, full: int, cause: str)
     assert "to receive its first snapshot (on n4)" in status(nodes).shards[SHARD].change
 
 
+@pytest.mark.slow
 def test_drain_says_which_voters_cannot_take_over() -> None:
     """The note of a drain names the nodes on which the shard's other voters are not in sync."""
     nodes = cluster()

@@ -130,6 +130,7 @@ def test_replica_that_may_not_campaign_still_takes_part() -> None:
     assert [r.granted for r in replies] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
 def test_follower_that_hears_nothing_disrupts_only_without_pre_vote(pre_vote: bool) -> None:
     """One follower's inbound link is dead: with pre-votes the term stays; without, its higher term ends the leader's."""

@@ -380,6 +380,7 @@ def test_entries_are_proposed_with_the_position_they_get() -> None:
     assert shell.written.entries[-1].data == b"x"
 
 
+@pytest.mark.slow
 def test_election_timeout_is_not_reached_under_heartbeats() -> None:
     """A quiet group keeps its leader and term for a long time."""
     cluster = Cluster(5)

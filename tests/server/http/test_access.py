@@ -168,6 +168,7 @@ async def test_every_route_serves_only_those_who_may_monitor(guarded: Guarded, r
         await guarded.assert_routes(credentials, None if right in MONITORING_RIGHTS else 403)
 
 
+@pytest.mark.slow
 async def test_every_route_refuses_strangers(guarded: Guarded) -> None:
     """Missing, wrong, cut and expired credentials get status 401, also on a connection that was just served."""
     bench = guarded.bench

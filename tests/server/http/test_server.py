@@ -143,6 +143,7 @@ async def test_other_methods_are_405_and_end_the_connection(method: str) -> None
     assert (405, "GET,HEAD", "close") == (status, headers["allow"], headers["connection"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "expected"),
     [

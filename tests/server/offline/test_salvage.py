@@ -190,6 +190,7 @@ def test_flipped_bit_costs_one_key_and_says_where_it_was(replica: Replica, numbe
     assert KeyLoss(1, [slot_of(KEYS[number])], [(after, before)], 39) == loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -445,6 +446,7 @@ def put_hash(replica: Replica, key: bytes) -> None:
     replica.run(OptimisticCommit(slot_of(key), [], [PutCollection(key, encoded.root, encoded.spliced)], []))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("damaged", "lost"), [(b"broken holds <7>", 0), (DEFAULT_PREFIX + b"broken", 1)])
 def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, damaged: bytes, lost: int) -> None:
@@ -462,6 +464,7 @@ def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, da
     assert (lost, [] if lost else stored(b"broken"), 1 - lost) == (loss.count, loss.keys, loss.unproven_keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes_first", [True, False])
 def test_damaged_parent_stays_closed_and_refuses_later_writes(replica: Replica, closes_first: bool) -> None:
     """The writes behind the entry that closed a shard were refused, and the replay of a damaged state omits them too."""
@@ -474,6 +477,7 @@ def test_damaged_parent_stays_closed_and_refuses_later_writes(replica: Replica, 
     assert ({KEYS[50]}, replica.machine.ownership) == (set(KEYS) - saved.keys(), replica.recovered)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("copied", "damaged", "opens", "lost"),
     [

@@ -2,6 +2,8 @@
 
 import subprocess
 
+import pytest
+
 from raftcache.errors import QuotaExceeded
 from raftcache.statemachine.operations import Put
 from tests.framework.eviction.cache import CACHE, Cache
@@ -12,6 +14,7 @@ VALUE_BYTES = 8_000_000
 TTLS = {"a": 0, "b": 7200, "c": 3600, "d": 0, "e": 9000}
 
 
+@pytest.mark.slow
 def test_the_same_keys_go_and_then_writes_are_refused(redis_cli: list[str]) -> None:
     """As the limit falls, the `ttl` policy evicts the same keys as Redis, and both refuse writes when no key has a
     TTL.

@@ -307,6 +307,7 @@ def test_the_cached_slots_shrink_to_those_that_have_copies(nodes, leader, client
     assert {slot_of(b"k")} == cached_slots(leader)
 
 
+@pytest.mark.slow
 def test_the_cached_slots_survive_a_checkpoint_and_a_restart(nodes, client) -> None:
     """The first leader afterwards has a grace period."""
     for node in nodes:
@@ -408,6 +409,7 @@ def test_a_follower_gives_no_copies(follower) -> None:
     assert "unavailable" == SteppedCachingClient(follower).refusal_of(b"k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"delegation": 0}, {"fetch": [b"k"] * 513}, {"dropped": [bytes(449)]}])
 def test_an_invalid_request_ends_the_stream_and_frees_no_copy(nodes, leader, client, fields) -> None:
     """The client may go on serving its copy, so the write waits."""

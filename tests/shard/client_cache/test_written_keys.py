@@ -62,6 +62,7 @@ def test_an_unknown_operation_ends_all_copies() -> None:
     assert WrittenNamespaces({}) == written_by(op.Operation())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", EXAMPLES, ids=lambda each: type(each).__name__)
 def test_a_write_names_exactly_the_keys_whose_reads_it_changes(operation: op.Operation) -> None:
     """The state machine applies the write, and all keys are read before and after."""

@@ -317,6 +317,7 @@ def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> N
     assert (victim, False) in reported
 
 
+@pytest.mark.slow
 def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None:
     """If the disk has lost the newest manifest, an intact older checkpoint from before the log's start is not used."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)

@@ -72,6 +72,7 @@ def test_what_waits_for_space_does_not_grow() -> None:
     assert isinstance(late.result, WriteResult)
 
 
+@pytest.mark.slow
 def test_full_node_with_the_longest_log_can_become_leader() -> None:
     """A full node with the longest log writes its held entries to the reserve and campaigns, because nobody else can
     win.

@@ -51,6 +51,7 @@ def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
     assert isinstance(nodes.put(hung, b"k").result, WriteResult), "its gateway goes on"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", [0, 1])
 def test_leader_whose_disk_hangs_tries_another_voter_after_a_failed_transfer(
     which: int, monkeypatch: pytest.MonkeyPatch

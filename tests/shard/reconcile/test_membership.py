@@ -191,6 +191,7 @@ def test_learner_that_lags_is_not_promoted() -> None:
     assert {1, 2, 3, 4} == voters(nodes.lead())
 
 
+@pytest.mark.slow
 def test_dead_node_is_replaced() -> None:
     """A dead node's replica can be moved although the shard tolerates no further failure."""
     nodes = four()

@@ -80,6 +80,7 @@ def restart_damaged(nodes: InProcessCluster, places: dict[int, list[int]]) -> No
         node.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [False, True])
 def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_election(cut: bool) -> None:
     """The leader of an idle shard refills a follower's damaged or truncated log without an election."""

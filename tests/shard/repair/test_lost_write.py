@@ -9,6 +9,7 @@ from tests.framework.nodes.cluster import SHARD, InProcessCluster
 from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
 def test_increment_of_an_outdated_counter_gets_the_result_of_the_majority(leads: bool) -> None:
     """The damaged replica stops in the entry without a response, and the client's retry gets the right sum."""

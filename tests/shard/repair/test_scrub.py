@@ -82,6 +82,7 @@ def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> N
     nodes.until(nodes.caught_up, "the node to be level")
 
 
+@pytest.mark.slow
 def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
     """If a live record and the checkpoint are both damaged, the state is fetched from another replica."""
     nodes, node = scrubbing()

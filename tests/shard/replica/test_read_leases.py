@@ -97,6 +97,7 @@ def test_setting_survives_the_metadata_encoding(nodes: InProcessCluster) -> None
     assert changed is with_setting(changed, "read-leases", "on")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("read_leases", "on"), ("read-leases", "yes"), ("", "on")])
 def test_unknown_settings_and_values_are_refused(nodes: InProcessCluster, name: str, value: str) -> None:
     """An unknown setting or value is refused with a message that lists the valid ones."""

@@ -710,6 +710,7 @@ def _hint(shard: ShardId, node: NodeId) -> NotLeader:
     return NotLeader("not here", metadata={"shard": str(shard), "leader_node": str(node), "leader_address": ""})
 
 
+@pytest.mark.slow
 def test_stranger_without_a_hint_asks_before_it_forwards() -> None:
     """A node without a replica asks for the leader before it forwards the first ordered writes."""
     for seed in range(4):
@@ -1128,6 +1129,7 @@ def test_impossible_slot_from_another_node_is_refused_and_leaks_nothing(slot: in
         assert 1 == len(responses)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("payload", [b"", b"\1", b"\1" + b"\0" * 8, b"\1" + b"\xff" * 8, b"\xff" * 40])
 def test_unreadable_forwarded_payload_gets_a_response(payload: bytes) -> None:
     """A `FORWARD` request with an undecodable payload gets exactly one response, and leaves nothing in flight."""

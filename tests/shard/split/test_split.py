@@ -306,6 +306,7 @@ def test_command_for_a_child_is_repeated_until_it_succeeds(step: Callable[[Opera
     assert [b"old", b"old"] == [nodes.value(key) for key in (LOW_KEY, HIGH_KEY)]
 
 
+@pytest.mark.slow
 def test_child_that_takes_no_records_ends_the_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """A copy that makes no progress is aborted although all nodes are up. Requests for its children are refused."""
     nodes = loaded()
@@ -317,6 +318,7 @@ def test_child_that_takes_no_records_ends_the_attempt(monkeypatch: pytest.Monkey
     assert (1, WrongShard) == (nodes.job(job).retries, type(kept.result))
 
 
+@pytest.mark.slow
 def test_children_open_on_full_disks() -> None:
     """The slots of a closed shard can be read again although the nodes refuse even deletes."""
     nodes = loaded()

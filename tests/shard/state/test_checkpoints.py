@@ -345,6 +345,7 @@ def test_clean_stop_leaves_nothing_to_replay() -> None:
     assert b"kept" == value(nodes, node)
 
 
+@pytest.mark.slow
 def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> None:
     """A group's replicas take their checkpoints an eighth of the log apart, so a majority's disks stay free for the
     log.

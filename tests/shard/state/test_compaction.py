@@ -40,6 +40,7 @@ def file_bytes(node: InProcessNode) -> int:
     return sum(node.disk.open(path).size() for path in paths)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_emptied_database_gives_its_disk_space_back(count: int) -> None:
     """The file shrinks, every write in between is kept, and a leader transfers its leadership first if it can."""

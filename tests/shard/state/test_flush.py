@@ -44,6 +44,7 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return slices
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
     """The memtable stays bounded under new keys, overwrites, large values and all of them together."""

@@ -224,6 +224,7 @@ def test_waiting_fragments_are_dropped_when_the_client_is_gone() -> None:
     assert [] == stream.unread
 
 
+@pytest.mark.slow
 def test_a_stream_that_waits_to_end_takes_no_more_requests() -> None:
     """After an invalid request the waiting fragments are still sent, but no watcher is created."""
     stream, later = amid_a_large_revision()
@@ -289,6 +290,7 @@ def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
     assert [high, high] == watching(nodes[LEADER], position=position).keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("create", "words"),
     [

@@ -131,6 +131,7 @@ REMOVALS: dict[str, Callable[[HashShard, bytes], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [KEY, KEY.ljust(900, b"x")], ids=["short", "long"])
 @pytest.mark.parametrize("removal", REMOVALS)
 def test_every_removal_releases_the_pages_and_defeats_an_earlier_read(removal: str, key: bytes) -> None:
@@ -227,6 +228,7 @@ def test_scattered_pages_beyond_one_command_become_garbage() -> None:
     assert [page_record_key(prefix, number) for number in numbers[1::2]] == shard.machine.first_keys(PAGES, 9999)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
 def test_replicas_agree_whenever_they_flush_or_restart(seed: int) -> None:
     """Random changes, renames, expiries and partial deletions of garbage give one state hash, and lose or leak no page."""

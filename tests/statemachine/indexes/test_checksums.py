@@ -81,6 +81,7 @@ def test_record_from_after_the_load_is_refused_at_once() -> None:
         shard.get(KEY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_beside_the_listing_are_no_damage(seed: int) -> None:
     """Whether writes are buffered, half stored or stored meanwhile, exactly the current records end up listed."""

@@ -45,6 +45,7 @@ def changes_of(shard: Shard) -> list[Change]:
     return found
 
 
+@pytest.mark.slow
 def test_a_stored_key_lies_in_the_slot_of_its_key() -> None:
     """Wherever the braces are, before, across or behind the end of the part that is kept, the slot stays."""
     random = Random(1)

@@ -63,6 +63,7 @@ def test_records_come_back_from_compressed_parts(shard: Shard, tmp_path: Path, p
     assert 2 * sum(part.stored_bytes for part in parts) < sum(part.plain_bytes for part in parts)
 
 
+@pytest.mark.slow
 def test_damage_to_any_file_is_found_and_named(shard: Shard, tmp_path: Path) -> None:
     """A flipped bit, a truncated file or a missing file raises `Corruption` with the file's name."""
     archive, rng = saved(tmp_path, shard.records), random.Random(1)

@@ -125,6 +125,7 @@ def test_output_of_a_python_hook_changes_no_result(
     assert ran.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filler", [b"\0", b"\xff"])
 def test_start_gives_lmdb_no_damaged_page(home: Home, filler: bytes) -> None:
     """A page that has crashed LMDB cannot do so again: a start refuses the file unopened, or does not use that page."""
@@ -198,6 +199,7 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
     assert expected == [each for each in requests if each[2] == os.POSIX_FADV_WILLNEED][: len(expected)]
 
 
+@pytest.mark.slow
 def test_map_grows_with_the_state(home: Home) -> None:
     """A state grows to many times its first map, and its checkpoint stays pinned each time that it is reopened."""
     replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=1 << 20)).bootstrap()
@@ -226,6 +228,7 @@ def test_full_map_loses_the_state_and_a_restart_enlarges_it(home: Home) -> None:
     replica.verify()
 
 
+@pytest.mark.slow
 def test_deleted_records_make_space_at_once(home: Home) -> None:
     """The space that a state reports shrinks as soon as its records are deleted."""
     replica = Replica(home, lmdb=replace(LMDB, shard_bytes_max=16 << 20))
@@ -383,6 +386,7 @@ def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.Mon
     assert FIRST == replica.snapshot().meta
 
 
+@pytest.mark.slow
 def test_file_that_is_mostly_free_is_replaced_by_a_compact_copy(home: Home) -> None:
     """After most data is gone the state asks for compaction, and a snapshot of itself makes its file small again."""
     replica = Replica(home, lmdb=replace(LMDB, waste_bytes_min=1 << 20)).bootstrap()

@@ -234,6 +234,7 @@ def test_state_is_refused_even_on_a_full_disk(home: Home, replica: Replica, monk
     assert "state-1" in home.names(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing", "both manifests", "refused"])
 def test_damaged_state_is_reported_and_kept_until_a_snapshot_replaces_it(
     home: Home, replica: Replica, damage: str
@@ -273,6 +274,7 @@ def test_damage_before_a_clean_shutdown_is_found_at_the_start(home: Home, replic
         replica.reopen()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", [0, 1])
 @pytest.mark.parametrize("damage", ["flipped", "missing", "stale"])
 def test_one_intact_manifest_is_enough(home: Home, replica: Replica, copy: int, damage: str) -> None:

@@ -68,6 +68,7 @@ def test_any_flipped_bit_before_the_watermark_is_found(seed: int, place: float, 
     assert path in damaged_files(machine)
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(60))
 @given(seed=st.integers(0, 7), where=st.randoms(use_true_random=False))
 def test_damage_anywhere_gives_the_log_or_a_floor_never_a_silently_shorter_log(seed: int, where: Random) -> None:
@@ -303,6 +304,7 @@ def test_a_newer_segment_format_is_refused_by_name() -> None:
         machine.open()
 
 
+@pytest.mark.slow
 def test_pages_lost_by_a_failed_fsync_are_not_believed() -> None:
     """Fsyncgate: the page cache shows entries that the disk lacks; the restarted node reads what the disk has."""
     machine = simulated_machine(3)

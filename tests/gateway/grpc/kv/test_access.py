@@ -339,6 +339,7 @@ def test_a_waiting_put_leaves_the_session_of_the_user_whose_certificate_has_move
 # --- Scans, counts, random keys and range deletes ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 7, 0])
 @pytest.mark.parametrize(("lo", "hi"), [(b"", b""), (b"b;", b"m:17"), (b"m:30", b""), (b"a", b"d")])
 def test_scans_and_counts_show_exactly_the_readable_keys(lo: bytes, hi: bytes, limit: int) -> None:
@@ -355,6 +356,7 @@ def test_scans_and_counts_show_exactly_the_readable_keys(lo: bytes, hi: bytes, l
         assert not [key for key in FOREIGN if scan.lo <= key and (scan.hi is None or key < scan.hi)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count_only", [False, True])
 @pytest.mark.parametrize("start", FOREIGN)
 def test_a_forged_page_token_leads_to_no_foreign_key(start: bytes, count_only: bool) -> None:
@@ -478,6 +480,7 @@ def test_a_watch_on_a_paused_node_waits_for_the_missed_revocation() -> None:
     assert [[], [b"m:1"]] == [stream.keys(0), stream.keys(1)]
 
 
+@pytest.mark.slow
 @SIGN_OUTS
 def test_a_watch_stream_ends_when_its_user_is_signed_out(sign_out: Any, reason: str) -> None:
     """All watchers end with a position to resume from, however many they are, and then the stream does."""

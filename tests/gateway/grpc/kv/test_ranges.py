@@ -147,6 +147,7 @@ def test_a_bad_range_delete_reaches_no_shard(fields: dict[str, Any]) -> None:
     assert [] == caller.node.requests
 
 
+@pytest.mark.slow
 def test_random_keys_are_even_though_shards_are_not() -> None:
     """Nine keys in one shard and one in another: each is drawn a tenth of the time."""
     caller = Caller(MemoryNode(shards=2))

@@ -341,6 +341,7 @@ def test_read_responses_leave_in_chunks_and_write_responses_together(caller: Cal
     assert [3 * READ_RESPONSES_PER_FLUSH - 1] == caller.sink.pieces
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "request_", "reason"),
     [

@@ -360,6 +360,7 @@ async def test_too_many_streams_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
         await client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that does not arrive in time is abandoned, and its stream is closed."""
@@ -448,6 +449,7 @@ CONNECTION_ERRORS = {
 """RFC 9113, by section."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", CONNECTION_ERRORS)
 async def test_a_connection_error_ends_only_that_connection(what: str) -> None:
     """The GOAWAY has the code of the RFC, and other connections do not notice."""
@@ -474,6 +476,7 @@ STREAM_ERRORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", STREAM_ERRORS)
 async def test_a_malformed_request_ends_only_its_stream(what: str) -> None:
     """A malformed request is a stream error PROTOCOL_ERROR; the connection goes on."""

@@ -67,6 +67,7 @@ def test_a_master_is_never_listed_as_a_replica() -> None:
     assert [[[7000], [7001], [7002]]] * 3 == [ports(wire) for wire in opened(servers, *servers.nodes)]
 
 
+@pytest.mark.slow
 def test_no_client_is_redirected_to_a_leader_that_is_cut_off() -> None:
     """The others serve its slots, and it sends its own clients away."""
     servers = RedisServers()
@@ -123,6 +124,7 @@ def test_a_scan_keeps_the_slots_with_which_it_began() -> None:
     assert "invalid cursor" in wire.call([b"SCAN", first])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "nothing"), [("DBSIZE", 0), ("KEYS *", []), ("SCAN 0", [b"0", []])])
 def test_a_client_that_knows_old_slots_is_told_so(command: str, nothing: object) -> None:
     """It would ask only the former master, and find no key."""

@@ -71,6 +71,7 @@ def test_config_set_gives_the_selected_database_a_quota_and_a_policy(kind: str) 
     assert [b"maxmemory-policy", b"noeviction"] == wire.pipeline("SELECT 0", "CONFIG GET maxmemory-policy")[1]
 
 
+@pytest.mark.slow
 def test_a_database_evicts_also_after_a_flush() -> None:
     """No write is refused."""
     servers = RedisServers(settings=RedisSettings(database_bytes_max=10_000))

@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from raftcache.gateway.redis.protocol.patterns import SHORT_NAME_BYTES_MAX, GlobPattern
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers
@@ -10,6 +12,7 @@ HEAD = b"{t}".ljust(65_535, b"x")
 ONE, TWO, TOO_LONG = HEAD + b"1", HEAD + b"2", HEAD + b"12"
 
 
+@pytest.mark.slow
 def test_long_keys_work_in_all_kinds_of_commands() -> None:
     """Native commands, transactions, listings and keyspace events all have the whole key."""
     servers = RedisServers(shards=2)

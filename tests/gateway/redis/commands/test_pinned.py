@@ -55,6 +55,7 @@ def recreate(servers: RedisServers, *, pinned: bool) -> None:
     )
 
 
+@pytest.mark.slow
 def test_any_keys_go_together_from_the_first_command_on(wire: Wire) -> None:
     """Each command is the first of its database. A script needs no KEYS, and may have an empty string among them."""
     assert [b"OK", 1, b"OK", [None, b"1"]] == wire.pipeline("SELECT 1", "MSETNX a 1 b 2", "RENAME a c", "MGET a c")

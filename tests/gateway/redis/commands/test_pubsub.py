@@ -32,6 +32,7 @@ def test_messages_reach_all_nodes_and_are_counted() -> None:
     assert [1, []] == publisher.pipeline("PUBLISH news 4", "PUBSUB CHANNELS")
 
 
+@pytest.mark.slow
 def test_a_count_without_a_node_that_keeps_its_subscribers_is_an_error() -> None:
     """Only the counting node misses its responses. A lock library would take the lower count for a free lock."""
     servers = RedisServers()
@@ -44,6 +45,7 @@ def test_a_count_without_a_node_that_keeps_its_subscribers_is_an_error() -> None
     assert [[b"lock", 1], 1] == wire.pipeline("PUBSUB NUMSUB lock", "PUBLISH lock m")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grantors_restart", [False, True])
 def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grantors_restart: bool) -> None:
     """No command fails at the other nodes, and later ones do not wait."""
@@ -63,6 +65,7 @@ def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grant
     assert before_ns == others[0].clock.monotonic_ns()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["SUBSCRIBE c", "PSUBSCRIBE __key*"])
 def test_a_cut_off_node_disconnects_a_new_subscriber_without_a_reply(command: str) -> None:
     """After an error reply, RQ and ioredis would run on without their subscriptions."""

@@ -127,6 +127,7 @@ def test_subscribers_get_each_message_and_keyspace_event_once() -> None:
     assert [[b"pong", b""]] * 2 == [each.call("PING") for each in (events, messages)]
 
 
+@pytest.mark.slow
 def test_the_cluster_port_follows_a_split_at_once() -> None:
     """Each key is counted by one node, and clients are sent to the children's leaders."""
     servers, _ = filled("sharded")

@@ -60,6 +60,7 @@ def test_pipelines_keep_their_order_across_a_failover(kind: str) -> None:
         )
 
 
+@pytest.mark.slow
 def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     """A command that reaches its deadline gets an error that says what is known, and the connection stays open."""
     servers = RedisServers(settings=RedisSettings())
@@ -72,6 +73,7 @@ def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     assert not wire.closed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("between", "reply"), [("GET k", [2]), ("SET k 1", None), ("EXPIRE k 9", None), ("DEL k", None)]
 )
@@ -111,6 +113,7 @@ def test_long_transactions_and_limits() -> None:
     assert [b"OK", 1, 1, 0] == [wire.call(each) for each in ("SET k v PX 1400", "TTL k", "PEXPIRE k 400", "TTL k")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [b"*2000000000\r\n", b"*1\r\n*2000000000\r\n", b"*1\r\n$4000000000\r\n", b"*1\r\n:5\r\n", b"PRI * HTTP/2.0\r\n"],

@@ -46,6 +46,7 @@ def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> Non
     assert wire.replies(1)[0] in (b"OK", b"1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
     """The write does not wait until the old leader counts as silent."""

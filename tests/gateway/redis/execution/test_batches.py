@@ -144,6 +144,7 @@ def test_a_call_sees_the_ttl_that_an_earlier_one_has_set(servers: RedisServers) 
     assert [b"2", 60] == servers.connect().pipeline("GET n", "TTL n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 def test_a_key_that_a_script_found_expired_is_expired_in_the_log(servers: RedisServers, command: str) -> None:
     """Otherwise a leader with a slower clock would bring it back."""
@@ -155,6 +156,7 @@ def test_a_key_that_a_script_found_expired_is_expired_in_the_log(servers: RedisS
     assert entry is None or entry.expiry_ms <= leader.replica().machine.clock_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 def test_a_script_that_reads_a_key_renews_its_sliding_ttl(servers: RedisServers, command: str) -> None:
     """It sees the renewed TTL, too."""
@@ -199,6 +201,7 @@ def test_a_key_that_an_earlier_call_has_read_counts_against_the_limits_of_a_late
     assert (1, True) == (alone, "limits.batch_reply_bytes_max" in refused)
 
 
+@pytest.mark.slow
 def test_the_calls_of_a_batch_count_once_when_its_leader_dies(servers: RedisServers) -> None:
     """No response leaves the leader, and the next one has the reply of each call."""
     leader = servers.nodes.lead()
@@ -218,6 +221,7 @@ def test_a_late_first_attempt_does_not_spoil_the_batch_that_it_joins(servers: Re
     assert [2, 3] == [each.replies(1)[0] for each in wires]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 def test_a_deposed_leader_answers_no_script_from_its_own_state(command: str) -> None:
     """It still takes itself for the leader, and the script changes nothing."""
@@ -230,6 +234,7 @@ def test_a_deposed_leader_answers_no_script_from_its_own_state(command: str) -> 
     assert wire.call(read).split()[0] in ("TRYAGAIN", "UNCERTAIN")
 
 
+@pytest.mark.slow
 def test_damage_that_a_script_reads_starts_a_rebuild(servers: RedisServers) -> None:
     """The script gets the true value from the next leader."""
     wire, leader = servers.connect(), servers.nodes.lead()

@@ -198,6 +198,7 @@ def test_a_large_argument_is_copied_once() -> None:
     assert peak_bytes < 1.5 * size
 
 
+@pytest.mark.slow
 def test_a_long_transaction_is_replied_to_and_freed_in_steps() -> None:
     """Its reply is whole and in order, although it is put together and its commands are freed over many turns."""
     wire, counts = RedisServers(settings=PAUSING).connect(), range(1, 700)

@@ -95,6 +95,7 @@ def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> No
     assert [1, 2, refused, 3] == wire.pipeline("INCR {k}n", "INCR {k}n", append, "INCR {k}n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stored", "reply"), [(b"", [600_000]), (HALF, "ERR")], ids=["committed", "refused"])
 def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: bytes, reply: object) -> None:
     """The first response is lost, and the second APPEND is too large in either case."""

@@ -89,6 +89,7 @@ def document(draw: random.Random, depth: int) -> object:
     return [text, number, draw.choice([True, False, None])][kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", ROUNDS)
 def test_cjson_and_cmsgpack_are_those_of_redis(redis: socket.socket, rounds: int) -> None:
     """Random documents are decoded and encoded alike, and a truncated MessagePack is refused alike."""

@@ -48,6 +48,7 @@ class Browsing:
         return administer(self.nodes, self.browser.show(self.login, namespace, key, offset))
 
 
+@pytest.mark.slow
 def test_a_user_pages_through_exactly_the_keys_that_it_may_read() -> None:
     """Neither a forged cursor, a write grant nor the name of a namespace tells it anything more."""
     bench = Browsing()
@@ -91,6 +92,7 @@ def test_rights_that_shrink_during_a_search_hide_its_result() -> None:
         bench.names()
 
 
+@pytest.mark.slow
 def test_every_type_is_shown_in_parts() -> None:
     """The parts of a collection with many pages add up to all its elements."""
     bench, items = Browsing("pinned"), [b"%03d" % at + b"." * 100 for at in range(120)]

@@ -41,6 +41,7 @@ CHOICES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Lists, sets and sorted sets are sorted, cut, looked up and stored as in Redis."""

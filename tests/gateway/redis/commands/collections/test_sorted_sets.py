@@ -78,6 +78,7 @@ def test_scores_are_parsed_and_printed_as_by_redis(redis: socket.socket) -> None
         )
 
 
+@pytest.mark.slow
 def test_replies_have_the_shapes_of_redis_in_scripts_and_transactions(redis: socket.socket) -> None:
     """A script sees doubles and pairs by its own protocol, and a blocking pop in a transaction replies at once."""
     comparison = Comparison(redis)

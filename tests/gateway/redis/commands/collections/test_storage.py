@@ -228,6 +228,7 @@ def test_a_full_quota_undoes_a_whole_script() -> None:
     assert [1, 0] == wire.pipeline("LLEN waiting", "EXISTS active")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-ttl"])
 def test_eviction_takes_whole_collections(policy: str) -> None:
     """Under every policy the collections that remain are complete and fit the quota, and the others leave no page."""
