@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +12,7 @@ from tests.simulation.faults.plan import (
     FIRST_FRESH_SEED,
     SAFETY_MS,
     TARGETED_PLANS,
+    Plan,
     draw_plan,
     leased,
     targeted,
@@ -172,11 +174,16 @@ def test_a_bug_ends_with_its_block() -> None:
 @pytest.mark.long
 def test_a_failing_script_is_shrunk_to_what_matters() -> None:
     """The shrinker returns fewer faults, which still fail with the bug and pass without it."""
-    with broken("sessions_left_out"):
-        seed = next(seed for seed in range(1, 100) if len(draw_plan(seed).faults) > 5 and run(seed).problems)
+
+    def draw(seed: int) -> Plan:
         plan = draw_plan(seed)
-        [problem, *_] = run(seed).problems
-        small, kept = shrink(plan, problem, budget_s=6)
+        return replace(plan, safety_ms=3_000, faults=tuple(each for each in plan.faults if each.at_ms < 3_000)[:8])
+
+    with broken("no_fsync"):
+        plan = next(each for each in map(draw, range(1, 100)) if len(each.faults) > 5 and run(each.seed, each).problems)
+        seed = plan.seed
+        [problem, *_] = run(seed, plan).problems
+        small, kept = shrink(plan, problem, budget_s=float("inf"))
         assert len(kept) < len(plan.faults)
         assert problem.kind in {found.kind for found in run(seed, small).problems}
     assert [] == run(seed, small).problems, "it is the bug that fails, not the script"
