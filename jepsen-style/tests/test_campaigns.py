@@ -109,7 +109,7 @@ def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
 async def played(folder: Path, *scripts: RoundScript, bug: str = "", volume: str = "", seed: int = 1) -> Results:
     """Runs the rounds as a campaign, with a request timeout that outlasts a busy machine."""
     campaign = Campaign("flips", lambda *_: iter(scripts), volume, request_seconds=30)
-    if volume:
+    if volume and bug != "no_fsync":  # Unsynced checkpoints would stop the nodes before a lost write can be counted.
         campaign = replace(campaign, settings=FREQUENT_CHECKPOINTS)
     return await run_campaign(campaign, len(scripts), seed=seed, folder=folder, bug=bug)
 
@@ -155,9 +155,14 @@ async def test_power_cuts_find_a_missing_sync(tmp_path: Path, bug: str) -> None:
         pytest.skip(why)
 
     async def cut(loaded: LoadedCluster, round_: Round) -> None:
-        for node in loaded.context.nodes:
-            # As the kernel does by and by. Without that the bug leaves no cluster that could be asked.
-            await asyncio.to_thread(subprocess.run, ["sync", "--file-system", node.data], check=True)
+        # Without this sync the bug leaves no cluster that could be asked. All disks must show the same moment, or the
+        # nodes recognise each other as old copies.
+        nodes = loaded.context.nodes
+        for node in nodes:
+            node.pause()
+        await asyncio.to_thread(subprocess.run, ["sync", "--file-system", *(node.data for node in nodes)], check=True)
+        for node in nodes:
+            node.resume()
         await rounds.power_cut("all nodes", "power-cut-all", loaded, round_)
 
     for attempt in range(3):
