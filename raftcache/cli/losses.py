@@ -98,7 +98,7 @@ def of_replica_count(cluster: admin_pb2.GetClusterResponse, count: int) -> str:
 
 
 def of_voter_change(cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shard, *, old: int, new: int) -> str:
-    """Returns the failure tolerance that `shard` loses if the node `old` stops voting and `new` begins. Either may be 0."""
+    """Returns the failure tolerance that `shard` loses if the node `old` stops voting and `new` begins. 0 is no node."""
     before = _voters(shard)
     if old and old not in before:
         return ""

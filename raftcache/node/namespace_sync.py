@@ -217,7 +217,7 @@ class NamespaceSync:
 
 
 def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:
-    """Returns the shard's state of those of the suspended namespaces `numbers` that it knows."""
+    """Returns the shard's part of each suspended namespace in `numbers`. It skips those that the shard lacks."""
     stats = machine.namespaces.stats
     return [
         SuspendedPart(each, stats[each].changes, locked_for_ms(machine.table, each))

@@ -44,7 +44,7 @@ class BackupSchedule:
     bytes_per_second: int | None
     """The rate limit of a backup: 0 for no limit, or None for the default, which follows the number of nodes."""
     deletes_excess: bool = False
-    """Whether `keep` also applies if the scheduler finds many more backups at its start."""
+    """Whether `keep` also applies if the scheduler finds more than `keep + 1` backups at its start."""
 
     def period_of(self, time_ms: int) -> range:
         """Returns the milliseconds since 1970 from the last time at which a backup was due, at or before `time_ms`, to

@@ -274,7 +274,7 @@ def _version(namespace: Namespace, changes: int) -> str:
 
 
 def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]) -> None:
-    """Raises `PreconditionFailed` if a suspended namespace has what a copy of `version` lacks: changes, or locks."""
+    """Raises `PreconditionFailed` if a suspended namespace has changed since `version`, or its locks are held."""
     own = [part for part in parts if part.namespace == namespace.number]
     if version != _version(namespace, sum([part.changes for part in own])):
         advice = "stop the clients that write to it, and try again"

@@ -182,7 +182,7 @@ class EncodedReplicaUsage(Struct, array_like=True):
 
 
 class SuspendedPart(Struct):
-    """The state in which a namespace was suspended in one shard."""
+    """The changes and locks that one shard reports for a suspended namespace."""
 
     namespace: int
     changes: int

@@ -103,7 +103,7 @@ class SlotRequest:
         """How to run the request as one native operation. Only a request with a single command can have this."""
         self.writes = writes
         self.keys: list[bytes] | None = None
-        """The keys, if the request is a command of its own. It means the same in any database where they share a slot."""
+        """The keys, if the request is a single command. It may go on after a conversion if they still share a slot."""
         self.watch_versions: list[bytes] | None = None
         """The version tags of the keys that the transaction has watched, if any. They become
         `LeaderCall.watch_versions`.
