@@ -124,6 +124,7 @@ def bench(
     """
     from raftcache.cli import losses
     from raftcache.cli.cluster.namespace import fetch_namespace
+    from raftcache.statemachine.model.footprint import footprint
 
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")
@@ -133,9 +134,7 @@ def bench(
     load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)
     with translate_errors(writes=False):
-        # A quota also counts each record's header, and the unused part of its page: as much again, up to 4 KiB.
-        record_bytes = len(load.key(keys)) + size + 64
-        size_bytes = keys * (record_bytes + min(record_bytes, 4096))
+        size_bytes = keys * footprint(len(load.key(keys)), size)
         confirm(losses.of_writes(fetch_namespace(target.namespace, target), keys=keys, size_bytes=size_bytes), yes=yes)
         measured = asyncio.run(_run(load, target, routing, keep=keep))
     if output == JSON:
