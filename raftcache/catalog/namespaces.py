@@ -24,7 +24,14 @@ from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, is_pinned, pinned_slot, serial_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
 from raftcache.statemachine.model.watch_position import SlotRanges
-from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, UNLIMITED, Eviction, Namespace
+from raftcache.statemachine.tables.namespaces import (
+    DEFAULT_NAME,
+    UNLIMITED,
+    Eviction,
+    Namespace,
+    QuotaAllocation,
+    QuotaShare,
+)
 
 NAMESPACES_MAX: Final = 64
 """The maximum number of namespaces in a cluster. Every shard holds a quota share of each namespace and reports its
@@ -87,6 +94,8 @@ class NamespaceList:
     """The lowest `serial_of` (the number without the bit `PINNED`) that a new namespace can get. It only grows."""
     by_name: dict[str, Namespace]
     """The namespaces by name, in the order in which they got their numbers."""
+    token_floor: int = 0
+    """No namespace that has lost its name has issued a higher fencing token. The name's next owner begins above it."""
 
     def named(self, name: str) -> Namespace:
         """Returns the namespace with this name. Raises: `NamespaceNotFound` if there is none."""
@@ -97,6 +106,10 @@ class NamespaceList:
                 metadata={"namespace": name[:NAME_BYTES_MAX]},
             )
         return found
+
+    def allocation(self, stamp: tuple[int, int], shares: tuple[QuotaShare, ...]) -> QuotaAllocation:
+        """Returns the list as a shard with these `shares` of the quotas stores it."""
+        return QuotaAllocation(stamp, self.epoch, self.next_number, shares, self.token_floor)
 
     def with_new(
         self, name: str, settings: NamespaceChange, shards: Sequence[SlotRanges] = (_ALL_SLOTS,)
@@ -121,7 +134,7 @@ class NamespaceList:
             raise PreconditionFailed(f"a cluster has at most {NAMESPACES_MAX} namespaces: drop one first")
         number = self._new_number(self._with_fewest_pinned(shards) if settings.pinned else None)
         new = settings.apply_to(Namespace(number, name))
-        return NamespaceList(self.epoch + 1, serial_of(number) + 1, self.by_name | {name: new})
+        return NamespaceList(self.epoch + 1, serial_of(number) + 1, self.by_name | {name: new}, self.token_floor)
 
     def with_changed(self, name: str, change: NamespaceChange) -> "NamespaceList":
         """Returns the list with the settings of the namespace `name` changed.
@@ -148,7 +161,7 @@ class NamespaceList:
                 own = next((ranges for ranges in shards if _is_pinned_in(old.number, ranges)), _ALL_SLOTS)
                 number = listed._new_number(own if is_pinned(old.number) else None)
                 by_name = listed.without(old).by_name | {old.name: _with_settings_of(old, Namespace(number, old.name))}
-                listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name)
+                listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name, self.token_floor)
         return listed
 
     def with_renamed(self, name: str, *, new_name: str) -> "NamespaceList":
@@ -316,14 +329,15 @@ class StoredNamespaces(Struct):
     epoch: int
     next_number: int
     listed: list[_StoredNamespace]
+    token_floor: int
 
     @staticmethod
     def from_list(namespaces: NamespaceList) -> "StoredNamespaces":
         """Converts the list of namespaces to the form that can be encoded as JSON in the cluster metadata."""
         listed = [_StoredNamespace(**asdict(each)) for each in namespaces.by_name.values()]
-        return StoredNamespaces(namespaces.epoch, namespaces.next_number, listed)
+        return StoredNamespaces(namespaces.epoch, namespaces.next_number, listed, namespaces.token_floor)
 
     def to_list(self) -> NamespaceList:
         """Converts the namespaces that were decoded from the cluster metadata back to a `NamespaceList`."""
         by_name = {each.name: Namespace(**structs.asdict(each)) for each in self.listed}
-        return NamespaceList(self.epoch, self.next_number, by_name)
+        return NamespaceList(self.epoch, self.next_number, by_name, self.token_floor)

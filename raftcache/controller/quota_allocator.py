@@ -199,7 +199,7 @@ class QuotaAllocator:
                 old, shares = reports[shard].allotment, tuple([each[place] for each in by_namespace])
                 if shard not in confirmed or shares != old.shares:
                     stamp = self._term, old.stamp[1] + 1
-                    self._send(shard, QuotaAllocation(stamp, listed.epoch, listed.next_number, shares))
+                    self._send(shard, listed.allocation(stamp, shares))
 
     def _send(self, shard: ShardId, allocation: QuotaAllocation) -> None:
         """Proposes new namespace settings and quota shares to a shard. The result is ignored, because the next round's

@@ -220,7 +220,7 @@ def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[Suspende
     """Returns the shard's part of each suspended namespace in `numbers`. It skips those that the shard lacks."""
     stats = machine.namespaces.stats
     return [
-        SuspendedPart(each, stats[each].changes, locked_for_ms(machine.table, each))
+        SuspendedPart(each, stats[each].changes, locked_for_ms(machine.table, each), machine.revision)
         for each in numbers
         if each in stats
     ]
@@ -250,5 +250,4 @@ def _next_allocation(listed: NamespaceList, machine: StateMachine) -> QuotaAlloc
         )
 
     term, sequence = machine.namespaces.allocation.stamp
-    shares = tuple(map(share_of, listed.by_name.values()))
-    return QuotaAllocation((term, sequence + 1), listed.epoch, listed.next_number, shares)
+    return listed.allocation((term, sequence + 1), tuple(map(share_of, listed.by_name.values())))

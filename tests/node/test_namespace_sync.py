@@ -15,7 +15,7 @@ from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, RevokeLease, WriteResult
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
@@ -26,10 +26,10 @@ NAME, COPY, OLD = "redis-0", "redis-1", "redis-2"
 
 
 class Scene:
-    """Three nodes with one shard. Database 0 has `price = old`, and database 1, of the other kind, `price = new`."""
+    """Three nodes. Database 0 has `price = old`, and database 1, of the other kind, `price = new`."""
 
-    def __init__(self, kind: str = "pinned") -> None:
-        self.servers = RedisServers(3, shards=1, kind=kind)
+    def __init__(self, kind: str = "pinned", shards: int = 1) -> None:
+        self.servers = RedisServers(3, shards=shards, kind=kind)
         self.nodes = self.servers.nodes
         self.catalog, self.leader, self.third = self.nodes
         self.nodes.make_leader(self.catalog, CATALOG)
@@ -201,6 +201,24 @@ def test_a_conversion_ends_the_commands_that_need_one_shard(monkeypatch: pytest.
         assert "another kind" in str(wire.replies(len(commands))[-1])
 
 
+@pytest.mark.slow
+def test_merged_puts_keep_their_epoch_when_they_are_repeated_singly() -> None:
+    """They are repeated because the quota admits only some of them."""
+    scene = Scene("sharded")
+    scene.convert()
+    scene.admin("change", NAME, NamespaceChange(keys_max=2))
+    wire, epochs = scene.servers.connect(scene.third), []
+
+    def record(call: Any) -> bool:
+        requests = decode_requests(call.payload, 0)[1] if call.kind == FORWARD.number else []
+        epochs.extend(each.namespaces_epoch for each in requests if isinstance(each.operation, Put))
+        return False
+
+    scene.nodes.hold_calls = record
+    assert [True, False, False] == [reply == b"OK" for reply in wire.pipeline("SET a 1", "SET b 1", "SET c 1")]
+    assert {scene.third.engine.metadata.namespaces.epoch} == set(epochs)
+
+
 def test_outdated_and_current_writes_are_judged_apart() -> None:
     """Writes to one number that wait for the same entry keep their own epochs."""
     scene = Scene()
@@ -245,13 +263,34 @@ def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> 
             scene.convert(scene.versions())
         scene.nodes.tick(10)
         assert lease == scene.run(KeepAlive(lease)).lease
+    scene.run(Lock(b"job", 60_000))
     if is_released:
         scene.run(RevokeLease(lease))
     else:
-        scene.run(Lock(b"job", 60_000))
         scene.nodes.tick(25)
     scene.convert(scene.versions())
     assert b"new" == scene.wire.call("GET price")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["convert", "drop"])
+def test_fencing_tokens_keep_rising_when_a_name_moves_to_another_shard(change: str) -> None:
+    """A database outside the cluster that has seen the old token would refuse every new holder."""
+    scene = Scene(shards=2)
+    engine = scene.leader.engine
+    scene.wire.pipeline(*["SET price old"] * 50)
+    old = scene.run(Lock(b"job", 60_000, namespace=engine.metadata.namespaces.named(NAME).number))
+    scene.run(RevokeLease(old.claim))
+    slot = next(each for each in (0, SLOT_COUNT - 1) if engine.owner(each) != engine.owner(old.claim % SLOT_COUNT))
+    if change == "convert":
+        scene.admin("create", "copy", NamespaceChange(pinned=True), slot)
+        scene.admin("replace", NAME, replacement="copy", old_name=OLD)
+    else:
+        scene.admin("drop", NAME)
+        scene.admin("create", NAME, NamespaceChange(pinned=True), slot)
+    scene.wire.call("FLUSHDB")
+    new = scene.run(Lock(b"job", 60_000, namespace=engine.metadata.namespaces.named(NAME).number))
+    assert new.claim // SLOT_COUNT > old.claim // SLOT_COUNT
 
 
 def test_a_delayed_conversion_does_not_take_the_copy_of_a_later_one() -> None:

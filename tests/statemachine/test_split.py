@@ -247,6 +247,17 @@ def test_a_held_lock_is_known_after_a_split_and_a_restart() -> None:
     assert [0, 60_000] == [locked_for_ms(table, OURS) for table in tables]
 
 
+def test_the_token_floor_holds_after_a_split_and_a_restart() -> None:
+    """Locks of the default namespace, which never moves, skip no revisions."""
+    parent = LeasingShard()
+    parent.allot(limited())
+    parent.machine.namespaces.adopt(replace(parent.machine.namespaces.allocation, token_floor=1_000))
+    _, child = split(parent)
+    child.machine.namespaces.store(records := MemoryRecords())
+    child.machine.namespaces.load(records)
+    assert [1, 1_001, 1_002] == [child.one(Lock(HIGH, 60_000, namespace=each)).revision for each in (0, OURS, OURS)]
+
+
 def test_keys_of_a_dropped_namespace_stay_hidden() -> None:
     """Keys that the parent had not purged yet do not come back in a child."""
     parent = LeasingShard()

@@ -150,18 +150,18 @@ class NamespaceAdmin:
             return suspended
         suspensions = {(each.number, each.suspended_epoch) for each in losing}
 
-        def change_if_suspended(old: NamespaceList) -> NamespaceList:
+        def change_if_suspended(token_floor: int, old: NamespaceList) -> NamespaceList:
             new = change(old)
             if any((each.number, each.suspended_epoch) not in suspensions for each in old.losing_names_in(new)):
                 raise Unavailable(f"namespace {name} was flushed or resumed meanwhile; nothing was changed: try again")
-            return new
+            return old if new is old else replace(new, token_floor=max(old.token_floor, token_floor))
 
         try:
             parts = await self._await_adoption(suspended, losing, by_nodes=False)
             for each in losing:
                 if if_versions and each.name in if_versions:
                     _check_unused(each, if_versions[each.name], parts)
-            return await self._update(change_if_suspended)
+            return await self._update(partial(change_if_suspended, max([part.revision for part in parts], default=0)))
         except RaftCacheError:
             with suppress(RaftCacheError):
                 await self._update(lambda old: old.with_resumed(suspensions))

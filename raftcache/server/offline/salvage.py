@@ -57,7 +57,7 @@ from raftcache.statemachine.tables.meta import (
     ShardUsage,
     SlotOwnership,
 )
-from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare
+from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaShare
 from raftcache.statemachine.tables.state_hash import HASH_MASK, PAGE_SLOTS, StateHash, page_key
 from raftcache.storage.lmdb.damaged_file import DamagedFile, Record
 from raftcache.storage.lmdb.records import LmdbRecords
@@ -376,7 +376,7 @@ def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_fi
     ShardUsage(0, {}).store(records)
     if not is_first:
         table, shares = NamespaceTable({}), tuple(map(QuotaShare, namespaces.by_name.values()))
-        table.adopt(QuotaAllocation((0, 0), namespaces.epoch, namespaces.next_number, shares))
+        table.adopt(namespaces.allocation((0, 0), shares))
         table.store(records)
 
 

@@ -189,6 +189,8 @@ class SuspendedPart(Struct):
     """Its `NamespaceStats.changes`."""
     locked_for_ms: int
     """How long its locks may still be held, or 0 if none is."""
+    revision: int
+    """The shard's revision, which none of the namespace's fencing tokens exceeds."""
 
 
 AdoptingShards = dict[ShardId, list[SuspendedPart]]

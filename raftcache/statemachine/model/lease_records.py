@@ -153,6 +153,11 @@ def lock_key(namespace: int, name: bytes) -> bytes:
     )
 
 
+def namespace_of_lock(key: bytes) -> int:
+    """Returns the namespace of the lock whose `lock_key` is the end of `key`."""
+    return int.from_bytes(key[-_NAME_HASH_BYTES - 4 : -_NAME_HASH_BYTES], "big")
+
+
 def fence_key(slot: Slot, namespace_name: str, name: bytes) -> bytes:
     """Returns the key under which `slot` stores the highest fencing token of the lock `name` in the named namespace.
 

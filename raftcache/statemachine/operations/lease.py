@@ -139,7 +139,6 @@ class GrantLease(LeaseOperation):
 
     def execute(self, table: KeyTable) -> Result:
         """Creates the lease in the shard's `table` at a new revision, and returns its id and TTL in a `LeaseResult`."""
-        table.next_revision()
         lease = leases.grant(table, LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.key))
         return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
 
@@ -308,7 +307,6 @@ class Lock(LeaseOperation):
         lock = lock_key(self.namespace, self.name)
         if len(table.lock_claims(lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
             return _lock_result(table, lock, 0)
-        table.next_revision()
         terms = LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.name, True, self.value)
         return _lock_result(table, lock, leases.grant(table, terms))
 

@@ -8,19 +8,22 @@ only the lease, not its keys.
 
 Rules of this file:
 - Each claim to a lock is a lease of its own, and the oldest live one holds the lock. Its fencing token is the revision
-  in its id. A shard split must therefore carry the revision over.
+  in its id. A shard split must therefore carry the revision over, and a claim skips the revisions up to
+  `QuotaAllocation.token_floor`, because the name of its namespace may have led to another shard before.
 - A lease belongs to the user to whom it was granted. For a request that may not use it, it does not exist.
 - A lock belongs to a namespace, and ends when that is dropped.
 - A fence is kept for each slot and lock, because tokens from different shards are not comparable.
-- Only `expire` takes revisions. All other functions change records at the revision of the calling command.
+- Only `grant` and `expire` take revisions. All other functions change records at the revision of the calling command.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from xxhash import xxh3_128_digest
 
 from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
-from raftcache.ids import Slot
+from raftcache.ids import Revision, Slot
+from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.lease_records import (
     FENCE_TOKEN_BYTES,
     FENCE_TTL_MS,
@@ -35,6 +38,7 @@ from raftcache.statemachine.model.lease_records import (
     key_of,
     lock_key,
     measure_members,
+    namespace_of_lock,
     tag_of,
 )
 from raftcache.statemachine.model.limits import describe_key
@@ -43,6 +47,9 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
+
+SEARCHED_LOCKS_MAX: Final = 10_000
+"""How many of a shard's locks `locked_for_ms` reads. If there are more, it assumes that none was released early."""
 
 # --- Leases -----------------------------------------------------------------------------------------------------------
 
@@ -77,8 +84,11 @@ def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTe
 def grant(table: KeyTable, terms: LeaseTerms) -> int:
     """Creates a lease in the slot of the key in `terms`, queues it for that lock if it is a claim, and returns its id.
 
-    The caller must have taken a new revision, which becomes part of the id.
+    It takes a new revision, which becomes part of the id.
     """
+    if terms.is_claim and terms.namespace:
+        table.revision = Revision(max(table.revision, table.namespaces.allocation.token_floor))
+    table.next_revision()
     lease = table.revision * SLOT_COUNT + slot_in(terms.namespace, terms.key)
     restart(table, lease, terms)
     if terms.is_claim:
@@ -145,9 +155,11 @@ def queue(table: KeyTable, lock: bytes) -> list[int]:
 
 def locked_for_ms(table: KeyTable, namespace: int) -> int:
     """Returns an upper bound on how long the locks of a named namespace stay held without a renewal, or 0 if none is."""
-    if not table.namespaces.usage(LOCKS).keys:
+    remaining_ms = table.namespaces.stats[namespace].locked_until_ms - table.clock_ms
+    if remaining_ms <= 0:
         return 0
-    return max(0, table.namespaces.stats[namespace].locked_until_ms - table.clock_ms)
+    locks = table.records.keys(data_prefix(LOCKS), data_prefix(LOCKS + 1), SEARCHED_LOCKS_MAX)
+    return remaining_ms if len(locks) == SEARCHED_LOCKS_MAX or namespace in map(namespace_of_lock, locks) else 0
 
 
 def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token: int) -> tuple[bytes, bytes]:

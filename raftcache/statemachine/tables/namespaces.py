@@ -45,7 +45,7 @@ created, and not when one is removed.
 """
 
 _KEY_SET_TAG = Struct(">QQ")
-_ALLOCATION = Struct(">QQQIH")
+_ALLOCATION = Struct(">QQQIQH")
 _SHARE = Struct(">IQQBQQQQQB")
 _COUNTERS = Struct(">IQQ?QQQ")
 
@@ -125,13 +125,15 @@ class QuotaAllocation:
     """
     shares: tuple[QuotaShare, ...]
     """The shard's quota share of each namespace, starting with the default namespace."""
+    token_floor: int = 0
+    """The number above which the fencing tokens of named namespaces must lie (`NamespaceList.token_floor`)."""
 
     def encode(self) -> bytes:
         """Returns the namespaces and the shard's part of their quotas as bytes, for the log and the store.
 
         Raises: `struct.error` if a number does not fit its field.
         """
-        parts = [_ALLOCATION.pack(*self.stamp, self.epoch, self.next_number, len(self.shares))]
+        parts = [_ALLOCATION.pack(*self.stamp, self.epoch, self.next_number, self.token_floor, len(self.shares))]
         for share in self.shares:
             of, name = share.namespace, share.namespace.name.encode("ascii")
             settings = (of.number, of.bytes_max, of.keys_max, of.eviction, of.default_ttl_ms)
@@ -149,7 +151,7 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 
     Raises: `MalformedBytes`, `struct.error`.
     """
-    term, count, epoch, next_number, listed = _ALLOCATION.unpack_from(data, at)
+    term, count, epoch, next_number, token_floor, listed = _ALLOCATION.unpack_from(data, at)
     at += _ALLOCATION.size
     shares: list[QuotaShare] = []
     for _ in range(listed):
@@ -164,7 +166,7 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
             number, name.decode(), bytes_max, keys_max, Eviction(eviction), ttl_ms, renamed, suspended
         )
         shares.append(QuotaShare(namespace, own_bytes, own_keys))
-    return QuotaAllocation((term, count), epoch, next_number, tuple(shares)), at
+    return QuotaAllocation((term, count), epoch, next_number, tuple(shares), token_floor), at
 
 
 @dataclass(slots=True)
