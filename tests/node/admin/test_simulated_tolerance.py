@@ -28,3 +28,11 @@ def test_a_false_tolerance_is_caught(name: str) -> None:
 def test_fresh_seeds_draw_every_lasting_fault() -> None:
     """Ordinary random runs include the tolerance phase."""
     assert {"", *LASTING_FAULTS} == {draw_plan(FIRST_FRESH_SEED + each).lasting_fault for each in range(100)}
+
+
+@pytest.mark.slow
+def test_no_sync_escapes_a_hanging_disk() -> None:
+    """The simulator cannot hold up a sync that runs on the event loop."""
+    plans = [draw_plan(FIRST_FRESH_SEED + each) for each in range(1_000)]
+    hanging = [plan for plan in plans if "hanging disk" in (plan.lasting_fault, plan.degraded)]
+    assert {-1} == {plan.settings.sync_inline_below_ns for plan in hanging}

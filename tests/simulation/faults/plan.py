@@ -406,6 +406,9 @@ def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, plann
 def _with_lasting_fault(plan: Plan, fault: str) -> Plan:
     # Without a trailing log, a follower needs a snapshot once it has missed a single entry.
     settings = replace(plan.settings, trailing_log_bytes=0) if fault.endswith("snapshots") else plan.settings
+    if fault == "hanging disk":
+        # A sync on the loop takes no simulated time, so the disk would begin to hang only after the status was read.
+        settings = replace(settings, sync_inline_below_ns=-1)
     return replace(plan, lasting_fault=fault, settings=settings)
 
 
