@@ -37,9 +37,12 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
         if original.settings.kind == kind:
             return f"namespace {name} is {'pinned' if pinned else 'sharded'} already: nothing to do"
         for taken in sorted({copy, old} & {each.name for each in admin.namespaces("")}):
-            hint = f"if no conversion runs and you need none of its keys: raftcache namespace drop {taken} --yes"
-            raise CliError(f"namespace {taken} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
+            raise _leftover_error(taken)
         admin.create_namespace(copy, admin_pb2.NamespaceSettings(kind=kind))
+        # The node's list may be outdated, and creating a namespace succeeds if it exists. Only its shards know for sure.
+        with open_client(replace(target, namespace=copy)) as client:
+            if client.count():
+                raise _leftover_error(copy)
         try:
             _copy_keys(admin, source=replace(target, namespace=name), copy=replace(target, namespace=copy))
             admin.restart_deadline()
@@ -58,6 +61,12 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
                 admin.write("DropNamespace", admin_pb2.DropNamespaceRequest(name=copy), admin_pb2.DropNamespaceResponse)
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
+
+
+def _leftover_error(name: str) -> CliError:
+    """Returns the error for a namespace that another conversion has created."""
+    hint = f"if no conversion runs and you need none of its keys: raftcache namespace drop {name} --yes"
+    return CliError(f"namespace {name} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, copy: Target) -> None:

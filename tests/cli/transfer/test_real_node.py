@@ -321,3 +321,16 @@ def test_keys_are_counted_and_kept_without_a_confirmation(space: Space, command:
     space.client.put("k", b"")
     assert "2 keys" in space.cli(*command.format(space.name).split(), code=ExitCode.PRECONDITION)
     assert [b"h", b"k"] == space.keys()
+
+
+def test_a_conversion_refuses_an_old_copy_that_its_node_does_not_list(
+    space: Space, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That copy has a key which the original no longer has."""
+    copy, namespaces = f"{space.name}.converting", AdminClient.namespaces
+    space.cli("namespace", "create", copy, "--pinned")
+    with Client(space.endpoints, timeout=60, namespace=copy) as client:
+        client.put("deleted", b"v")
+    monkeypatch.setattr(AdminClient, "namespaces", lambda admin, name: namespaces(admin, name) if name else [])
+    assert "left from another" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
+    assert [b"h"] == space.keys()

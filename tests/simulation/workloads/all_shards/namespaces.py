@@ -67,6 +67,8 @@ class NamespaceWorkload(SequentialWorkload):
         self._writes: dict[bytes, Span] = {}
         self._deletions: list[Span] = []
         self._saved: list[bytes] = []
+        self._filled: set[int] = set()
+        """The numbers of the copies that may have keys."""
         self._may_restore = True
         """False after a failed restore, whose calls may still take effect."""
         self._is_writing = True
@@ -241,6 +243,9 @@ class NamespaceWorkload(SequentialWorkload):
 
         yield from self._drop_if_listed(name)
         number, outcomes = (yield from self._call(create)), []
+        if number in self._filled:
+            raise RaftCacheError("the namespace is left from another attempt")
+        self._filled.add(number)
         if keys:
             yield put_all
         if not all(isinstance(outcome, WriteResult) for outcome in outcomes):
