@@ -124,7 +124,6 @@ def bench(
     """
     from raftcache.cli import losses
     from raftcache.cli.cluster.namespace import fetch_namespace
-    from raftcache.statemachine.model.footprint import footprint
 
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")
@@ -134,7 +133,10 @@ def bench(
     load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)
     with translate_errors(writes=False):
-        size_bytes = keys * footprint(len(load.key(keys)), size)
+        # A quota also counts each record's header, and the unused part of its page: as much again, up to 4 KiB.
+        # `footprint` is exact, but needs packages that only the extra `server` installs.
+        record_bytes = len(load.key(keys)) + size + 64
+        size_bytes = keys * (record_bytes + min(record_bytes, 4096))
         confirm(losses.of_writes(fetch_namespace(target.namespace, target), keys=keys, size_bytes=size_bytes), yes=yes)
         measured = asyncio.run(_run(load, target, routing, keep=keep))
     if output == JSON:

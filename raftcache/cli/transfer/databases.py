@@ -25,17 +25,14 @@ def has_databases(admin: AdminClient) -> bool:
     return any(is_database(each.name) for each in listed.namespaces)
 
 
-def prepare_namespace(admin: AdminClient, name: str, *, yes: bool) -> int:
-    """Creates a missing Redis database for an import, and asks if the import may evict stored keys. Returns the count
-    of evictions that `check_no_evictions` needs.
+def prepare_namespace(admin: AdminClient, name: str, *, yes: bool) -> None:
+    """Creates a missing Redis database for an import, and asks if the import may evict stored keys.
 
     Raises: `CliError`, `RaftCacheError`.
     """
     _create_missing_database(admin, name)
-    (found,) = admin.namespaces(name)
-    confirm(losses.of_import(found), yes=yes)
+    confirm(losses.of_import(admin.namespaces(name)[0]), yes=yes)
     admin.restart_deadline()
-    return _eviction_count(found)
 
 
 def _create_missing_database(admin: AdminClient, name: str) -> None:
@@ -61,18 +58,18 @@ def _create_missing_database(admin: AdminClient, name: str) -> None:
         )
 
 
-def _eviction_count(found: admin_pb2.Namespace) -> int:
-    """Returns how many keys a namespace has evicted so far, plus one if it is over its quota and about to
+def eviction_count(target: Target) -> int:
+    """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
     evict. It returns 0 to a user who may not see the statistics.
     """
+    with AdminClient(target) as admin:
+        (found,) = admin.namespaces(target.namespace or "default")
     keys_max, bytes_max = found.settings.keys_max, found.settings.bytes_max
     return found.evictions + (0 < keys_max < found.keys or 0 < bytes_max < found.used_bytes)
 
 
 def check_no_evictions(target: Target, count_before: int) -> None:
-    """Raises `CliError` if the target's namespace has evicted keys since `prepare_namespace`."""
-    with AdminClient(target) as admin:
-        (found,) = admin.namespaces(target.namespace or "default")
-    if _eviction_count(found) > count_before:
+    """Raises `CliError` if the `eviction_count` has risen during an import."""
+    if eviction_count(target) > count_before:
         hint = f"to keep all, raise its limit with `raftcache namespace set {target.namespace or 'default'}`, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)

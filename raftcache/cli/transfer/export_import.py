@@ -99,7 +99,13 @@ def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) ->
     Raises: `CliError` that names the first line or key that fails.
     """
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.transfer.databases import check_no_evictions, has_databases, is_database, prepare_namespace
+    from raftcache.cli.transfer.databases import (
+        check_no_evictions,
+        eviction_count,
+        has_databases,
+        is_database,
+        prepare_namespace,
+    )
     from raftcache.cli.transfer.importer import ClusterClock, Importer
     from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 
@@ -114,7 +120,8 @@ def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) ->
     lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
-        evicted_before = prepare_namespace(admin, namespace, yes=yes)
+        prepare_namespace(admin, namespace, yes=yes)
+        evicted_before = eviction_count(target)
         importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client))
         importer.run(None if line.isspace() else changed.check(parse_line(line)) for line in lines)
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):

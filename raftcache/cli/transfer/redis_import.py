@@ -27,7 +27,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, note, plural, write_json
 from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
-from raftcache.cli.transfer.databases import check_no_evictions, prepare_namespace
+from raftcache.cli.transfer.databases import check_no_evictions, eviction_count, prepare_namespace
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart
 from raftcache.cli.transfer.redis_source import NO_TTL, RedisSource, open_source
@@ -84,7 +84,8 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
             others = {}
             note("this is one node of a Redis Cluster: import from each of its masters")
         with open_client(target) as client, AdminClient(target) as admin:
-            evicted_before = prepare_namespace(admin, target.namespace, yes=yes or bool(resume))
+            prepare_namespace(admin, target.namespace, yes=yes or bool(resume))
+            evicted_before = eviction_count(target)
             copy = _RedisCopier(source, client, NamespaceCommands(admin, target.namespace))
             counts = copy.run(token_prefix, cursor=position[1], losses=int(position[2]))
         _note_differences(copy, source, others)
