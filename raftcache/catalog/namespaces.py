@@ -95,7 +95,7 @@ class NamespaceList:
     by_name: dict[str, Namespace]
     """The namespaces by name, in the order in which they got their numbers."""
     token_floor: int = 0
-    """No namespace that has lost its name has issued a higher fencing token. The name's next owner begins above it."""
+    """An upper bound on the fencing tokens that namespaces issued before a drop or rename. New tokens lie above it."""
 
     def named(self, name: str) -> Namespace:
         """Returns the namespace with this name. Raises: `NamespaceNotFound` if there is none."""
@@ -108,7 +108,7 @@ class NamespaceList:
         return found
 
     def allocation(self, stamp: tuple[int, int], shares: tuple[QuotaShare, ...]) -> QuotaAllocation:
-        """Returns the list as a shard with these `shares` of the quotas stores it."""
+        """Returns the allocation that gives a shard this list and these `shares` of the quotas."""
         return QuotaAllocation(stamp, self.epoch, self.next_number, shares, self.token_floor)
 
     def with_new(

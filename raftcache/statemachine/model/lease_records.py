@@ -154,7 +154,7 @@ def lock_key(namespace: int, name: bytes) -> bytes:
 
 
 def namespace_of_lock(key: bytes) -> int:
-    """Returns the namespace of the lock whose `lock_key` is the end of `key`."""
+    """Returns the namespace number in a key from `lock_key`, which may have a record's prefix before it."""
     return int.from_bytes(key[-_NAME_HASH_BYTES - 4 : -_NAME_HASH_BYTES], "big")
 
 
