@@ -33,8 +33,8 @@ from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCa
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
 
-PROTOCOL_VERSION_MIN = 11
-PROTOCOL_VERSION_MAX = 11
+PROTOCOL_VERSION_MIN = 12
+PROTOCOL_VERSION_MAX = 12
 """The range of versions of the peer protocol that this release speaks. Nodes whose ranges do not overlap refuse each other."""
 
 NO_CLUSTER = ClusterId(0)
