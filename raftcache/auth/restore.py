@@ -29,7 +29,7 @@ def decode_saved_table(data: bytes) -> AuthTable:
     """
     try:
         table = AuthTable.decode(data)
-    except (ValueError, RecursionError):
+    except ValueError:
         raise InvalidRequest("the users and roles of the backup are malformed") from None
     ids = {user.id for user in table.users.values()}
     roles = {role for user in table.users.values() for role in user.roles}

@@ -13,10 +13,9 @@ Rules of this file:
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from msgspec import json
-
 from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Role, check_name
 from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.formats import JsonFormat
 from raftcache.ids import UserId
 
 TABLE_BYTES_MAX: Final = 3 << 20
@@ -74,12 +73,12 @@ class AuthTable:
 
     def encode(self) -> bytes:
         """Returns all users, roles and tokens, with the hashes of their secrets, as JSON."""
-        return json.encode(self, order="deterministic")
+        return _TABLE.encode(self)
 
     @staticmethod
     def decode(data: bytes) -> "AuthTable":
         """Parses the JSON that `encode` wrote. Raises: `ValueError` if it is malformed."""
-        return json.decode(data, type=AuthTable)
+        return _TABLE.decode(data)
 
     # --- Looking up ---------------------------------------------------------------------------------------------------
 
@@ -256,3 +255,6 @@ def _check_text(field_name: str, text: str) -> None:
             f"the {field_name.replace('_', ' ')} has at most {TEXT_LENGTH_MAX} printable characters",
             metadata={"field": field_name},
         )
+
+
+_TABLE = JsonFormat("the table of users", AuthTable)

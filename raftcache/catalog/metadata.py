@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
 
-from msgspec import Struct, convert, json, structs
+from msgspec import Struct, convert, structs
 
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.backup_status import BackupStatus
@@ -33,6 +33,7 @@ from raftcache.catalog.settings import DEFAULTS, ClusterSettings, non_default_va
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats import JsonFormat
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.model.watch_position import SlotRanges
@@ -292,7 +293,7 @@ class ClusterMetadata:
             auth=self.auth,
             backup_status=self.backup_status,
         )
-        return json.encode(document, order="deterministic")
+        return _DOCUMENT.encode(document)
 
     @staticmethod
     def decode(data: bytes, epoch: int) -> "ClusterMetadata":
@@ -301,15 +302,12 @@ class ClusterMetadata:
         Raises: `UnsupportedVersion` if it is in a newer format than this release knows; `ValueError` if it is
         malformed.
         """
-        try:
-            level = json.decode(data, type=_Header).format
-        except RecursionError as error:
-            raise ValueError("the JSON is nested too deeply") from error
+        level = _HEADER.decode(data).format
         if level > NEWEST:
             raise UnsupportedVersion(
                 f"the cluster has feature level {level}, and this release knows up to {NEWEST}: upgrade this node"
             )
-        document = json.decode(data, type=_Document)
+        document = _DOCUMENT.decode(data)
         return ClusterMetadata(
             cluster=document.cluster,
             epoch=epoch,
@@ -496,3 +494,7 @@ def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardCh
         return metadata.with_shard(replace(shard, change=change))
     allocated = replace(metadata, next_change=metadata.next_change + 1)
     return allocated.with_shard(replace(shard, change=structs.replace(change, id=metadata.next_change)))
+
+
+_HEADER = JsonFormat("the cluster metadata", _Header)
+_DOCUMENT = JsonFormat("the cluster metadata", _Document)

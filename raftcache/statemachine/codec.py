@@ -18,8 +18,8 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final
 
+from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slots_in

@@ -43,7 +43,13 @@ ADVISORY = {
     "nodes.py": {"import of msgspec.msgpack"},
 }
 """Allowed because these modules decide no state: they detect damage, or tell a leader what to propose."""
-PROJECT = ("raftcache.statemachine", "raftcache.ids", "raftcache.errors", "raftcache.feature_level")
+PROJECT = (
+    "raftcache.statemachine",
+    "raftcache.ids",
+    "raftcache.errors",
+    "raftcache.feature_level",
+    "raftcache.formats",
+)
 
 
 @pytest.mark.slow

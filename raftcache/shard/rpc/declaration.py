@@ -4,8 +4,7 @@ Values travel as MessagePack, and msgspec checks them against the declared type 
 unknown fields, so a later release may add fields that have defaults. If the whole type is `bytes`, the value is sent
 as it is, without a copy: that is for bulk data, and for hot paths with a format of their own.
 
-Caveat: msgspec reads annotations at run time, and mypyc erases them. So message types must not be defined in compiled
-modules, which may use them all the same.
+As for every format, the types must not be defined in compiled modules (see `raftcache.formats`).
 """
 
 from __future__ import annotations
@@ -13,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
 
-from msgspec import DecodeError, msgpack, to_builtins
+from msgspec import msgpack, to_builtins
+
+from raftcache.formats import Format
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -55,18 +56,14 @@ class MessageCodec(Generic[T]):
         is_raw = cast("object", message_type) is bytes
         # `bytes(value)` returns a `bytes` object itself, without a copy.
         self.encode = cast("Callable[[T], bytes]", bytes if is_raw else _encode)
-        self._decode = cast("Callable[[bytes], T]", bytes if is_raw else msgpack.Decoder(message_type).decode)
+        self._decode = cast("Callable[[bytes], T]", bytes if is_raw else Format("the message", message_type).decode)
         self._bytes_max = bytes_max
 
     def decode(self, payload: bytes) -> T:
         """Returns the value in `payload`. Raises: `ValueError` if it is too large, malformed, or of another type."""
         if self._bytes_max is not None and len(payload) > self._bytes_max:
             raise ValueError(f"it has {len(payload)} bytes, and the limit is {self._bytes_max}")
-        try:
-            return self._decode(payload)
-        except (DecodeError, RecursionError, MemoryError) as error:
-            # A few bytes can announce endless nesting, or billions of items.
-            raise ValueError(str(error) or type(error).__name__) from error
+        return self._decode(payload)
 
 
 class Rpc(Generic[RequestT, ResponseT]):

@@ -1,6 +1,6 @@
 """The RPCs that the parts of `shard` serve, with the types of their requests and responses.
 
-They are declared here, and not beside their handlers, because most handlers are compiled (see `declaration`).
+They are declared here, and not beside their handlers, because most handlers are compiled (see `raftcache.formats`).
 `Engine._serve_rpcs` names the handler of each. Where an RPC's timeout follows the configured election timeout or a
 client's deadline, the caller passes a deadline, and the declared timeout is only the default.
 """
@@ -9,12 +9,11 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
+from raftcache.formats import U8, U64
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import EntryKind
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.slots import SLOT_COUNT
-
-Unsigned = Annotated[int, Meta(ge=0)]
 
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
@@ -100,7 +99,7 @@ class DocumentChanges(Struct):
     `epoch`: patches, or the whole document. With neither, it only announces that version.
     """
 
-    epoch: Unsigned
+    epoch: U64
     patches: list[bytes] = []
     """Consecutive patches, of which the last leads to `epoch`."""
     whole: bytes = b""
@@ -123,11 +122,11 @@ class ClockReading(Struct):
     """
 
     wall_ms: int
-    estimate_ms: Unsigned = 0
+    estimate_ms: U64 = 0
     """The replica's estimate of the shard time."""
     log_term: Term = Term(0)
     """The term of the last entry that the replica has appended since it started."""
-    leader_time_ms: Unsigned = 0
+    leader_time_ms: U64 = 0
     """The shard time that a leader last told the replica, plus the time since; 0 if none has since it started."""
 
 
@@ -161,7 +160,7 @@ class EvictionOrderRequest(Struct):
     """The sender's replica. After a split, two replicas on one node may copy the same order."""
 
 
-ScoredKey = tuple[bytes, Annotated[int, Meta(ge=0, le=255)]]
+ScoredKey = tuple[bytes, U8]
 """A key, and the score that says how much an eviction policy wants to keep it."""
 
 EVICTION_ORDER: Final = Rpc(33, EvictionOrderRequest, list[ScoredKey], timeout_ms=1000)
@@ -217,10 +216,10 @@ class HistoryRequest(Struct):
     """The slots whose changes the caller wants. They are fewer than the shard's if the caller watches a shard that was
     split from it.
     """
-    after: Unsigned
-    through: Unsigned
+    after: U64
+    through: U64
     """The last revision of the page, as its first piece gave it; 0 when requesting the first piece."""
-    offset: Unsigned
+    offset: U64
     """The number of bytes of the page that the caller already has."""
 
 
@@ -229,17 +228,17 @@ class HistoryPiece(Struct, tag=True):
     with the revision `through`, and has `page_bytes`.
     """
 
-    through: Unsigned
-    age_ns: Unsigned
+    through: U64
+    age_ns: U64
     """How long ago the serving replica was last known to have all committed writes."""
-    page_bytes: Unsigned
+    page_bytes: U64
     data: bytes
 
 
 class HistoryCompacted(Struct, tag=True):
     """The response of a replica that was asked for past key changes on behalf of watchers, and no longer keeps them."""
 
-    newest_revision: Unsigned
+    newest_revision: U64
 
 
 class HistoryInParent(Struct, tag=True):
@@ -248,7 +247,7 @@ class HistoryInParent(Struct, tag=True):
     """
 
     parent: ShardId
-    newest_revision: Unsigned
+    newest_revision: U64
 
 
 HistoryResponse = HistoryPiece | HistoryCompacted | HistoryInParent | None
@@ -419,7 +418,7 @@ class ReadCopyRequest(Struct):
     backup: int
     shard: ShardId
     copy: int
-    offset: Unsigned
+    offset: U64
 
 
 READ_BACKUP_COPY: Final = Rpc(45, ReadCopyRequest, bytes, timeout_ms=10_000)

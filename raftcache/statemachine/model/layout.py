@@ -23,7 +23,8 @@ from typing import Final
 
 from xxhash import xxh3_64, xxh3_64_digest
 
-from raftcache.errors import Corruption, UnsupportedVersion
+from raftcache.errors import Corruption
+from raftcache.formats import newer_version_error
 from raftcache.ids import Slot
 from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
 from raftcache.statemachine.model.slots import slot_in
@@ -145,19 +146,6 @@ def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its
     return Corruption(
         f"the record under {record_key[:80]!r} ({len(record)} bytes) {why}",
         metadata={"record_key": record_key.hex(), "record_bytes": str(len(record))},
-    )
-
-
-class MalformedBytes(ValueError):
-    """Raised when bytes are not a valid encoding. They are damaged, or their encoder has a bug."""
-
-
-def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVersion:
-    """Returns the `UnsupportedVersion` error for data whose format version `found` is above the `known` one."""
-    return UnsupportedVersion(
-        f"{what} has format version {found}, and this release knows versions up to {known}: it was written by a newer "
-        f"release; upgrade this node",
-        metadata={"found": str(found), "known": str(known)},
     )
 
 

@@ -13,8 +13,8 @@ from typing import assert_never
 
 from raftcache import errors
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import Revision
-from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.results import (
     VALUE_TYPES,
     Failure,

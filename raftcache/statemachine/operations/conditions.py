@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Any, Final, assert_never
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.statemachine.model.layout import MalformedBytes
+from raftcache.formats import MalformedBytes
 from raftcache.statemachine.model.limits import (
     KvLimits,
     check_asked_key,

@@ -21,8 +21,8 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Any, Final
 
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot, UserId
-from raftcache.statemachine.model.layout import MalformedBytes
 from raftcache.statemachine.model.requester import LeaseScope, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.model.ttl import TtlKind

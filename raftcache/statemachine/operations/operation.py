@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.feature_level import BASE
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import GetResult, IncrementResult, WriteResult

@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in

@@ -6,8 +6,9 @@ from struct import Struct
 
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
 from raftcache.feature_level import BASE
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import (
     TRANSACTION_REPLY_BYTES_CEILING,
     KvLimits,

@@ -19,6 +19,7 @@ from struct import error as struct_error
 from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
+from raftcache.formats import newer_version_error
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.footprint import record_footprint
@@ -29,7 +30,6 @@ from raftcache.statemachine.model.layout import (
     damaged_record_error,
     expiry_of,
     namespace_of,
-    newer_version_error,
     seal,
     table_end,
     unseal,

@@ -21,14 +21,9 @@ from struct import error as struct_error
 from typing import Final
 
 from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
+from raftcache.formats import MalformedBytes
 from raftcache.statemachine.model.collection_records import PAGES
-from raftcache.statemachine.model.layout import (
-    DEFAULT_NAMESPACE,
-    FIRST_NAMED_NAMESPACE,
-    MalformedBytes,
-    damaged_record_error,
-    seal,
-)
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE, damaged_record_error, seal
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
 from raftcache.statemachine.model.slots import is_pinned, serial_of

@@ -34,17 +34,9 @@ from struct import error as struct_error
 from typing import Final, TypeGuard
 
 from raftcache.errors import InvalidRequest, SessionExpired, SessionWindow
+from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import NO_USER, Index, Revision, ShardId, UserId
-from raftcache.statemachine.model.layout import (
-    TABLE_SESSIONS,
-    MalformedBytes,
-    damaged_record_error,
-    hash_of,
-    newer_version_error,
-    seal,
-    table_end,
-    unseal,
-)
+from raftcache.statemachine.model.layout import TABLE_SESSIONS, damaged_record_error, hash_of, seal, table_end, unseal
 from raftcache.statemachine.model.limits import check_integer
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.result_codec import decode_result, encode_result

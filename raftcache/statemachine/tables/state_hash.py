@@ -17,15 +17,9 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import Corruption
+from raftcache.formats import newer_version_error
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import (
-    TABLE_HASHES,
-    damaged_record_error,
-    newer_version_error,
-    seal,
-    table_end,
-    unseal,
-)
+from raftcache.statemachine.model.layout import TABLE_HASHES, damaged_record_error, seal, table_end, unseal
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SLOT_COUNT
 

@@ -20,8 +20,9 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
-from raftcache.statemachine.model.layout import TABLE_DATA, MalformedBytes, is_sealed
+from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
 from raftcache.statemachine.model.limits import KvLimits, check_ranges
 from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import Failure, WriteResult

@@ -4,9 +4,10 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import InvalidRequest
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_integer, describe_key
 from raftcache.statemachine.model.results import IncrementResult, KeyEntry, WriteResult
 from raftcache.statemachine.model.ttl import TtlKind

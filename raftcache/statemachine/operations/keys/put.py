@@ -6,9 +6,10 @@ from struct import Struct, pack, unpack_from
 from typing import Final
 
 from raftcache.errors import InvalidRequest
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.lease_records import check_lease
 from raftcache.statemachine.model.limits import (
     KEY_BYTES_CEILING,

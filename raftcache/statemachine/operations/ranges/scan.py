@@ -5,8 +5,9 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import InvalidRequest, KeyTooLong
+from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits, check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE

@@ -1,0 +1,111 @@
+"""Private formats, on disk and between nodes: a type is the format, and msgspec checks bytes against it.
+
+    class Claim(Packed):
+        revision: Unsigned[Revision]
+        namespace: U32
+
+    CLAIM: Final = Format("a claim", Claim)
+
+Rules for a format:
+- Every number declares its range. Only decoding checks it, so whoever builds a value must keep to it.
+- `__post_init__` checks what types cannot say, and raises `ValueError`. It runs when a value is built or decoded.
+- A stored format is a `VersionedFormat`. Messages need no version, because the handshake compares the peer protocol.
+- If replicas hash or compare the bytes, a test pins them, so that another msgspec release cannot make replicas differ.
+
+Caveats: msgspec reads annotations at run time, and mypyc erases them. So the types must not be defined in compiled
+modules, which may use them all the same. The client is installed without msgspec, and must not import this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
+
+from msgspec import Meta, Struct, json, msgpack
+
+from raftcache.errors import UnsupportedVersion
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+T = TypeVar("T")
+IdT = TypeVar("IdT", bound=int)
+
+U8 = Annotated[int, Meta(ge=0, lt=1 << 8)]
+U16 = Annotated[int, Meta(ge=0, lt=1 << 16)]
+U32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
+U64 = Annotated[int, Meta(ge=0)]
+"""MessagePack itself sets the upper limit, which msgspec cannot express."""
+I64 = Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+Unsigned = Annotated[IdT, Meta(ge=0)]
+"""An id or a position with the range of `U64`, such as `Unsigned[Index]`."""
+Unsigned32 = Annotated[IdT, Meta(ge=0, lt=1 << 32)]
+"""An id with the range of `U32`, such as `Unsigned32[ShardId]`."""
+
+
+class Packed(Struct, array_like=True, forbid_unknown_fields=True):
+    """A class that is encoded as the array of its fields, without their names. So their order is part of the format."""
+
+
+class MalformedBytes(ValueError):
+    """Raised when bytes are not a valid encoding. They are damaged, or their encoder has a bug."""
+
+
+def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVersion:
+    """Returns the error for data whose format version `found` is above the `known` one."""
+    return UnsupportedVersion(
+        f"{what} has format version {found}, and this release knows versions up to {known}: it was written by a newer "
+        f"release; upgrade this node",
+        metadata={"found": str(found), "known": str(known)},
+    )
+
+
+class Format(Generic[T]):
+    """Encodes and decodes the values of one type as MessagePack.
+
+    `what` names a value in error messages, and `error` makes the exception for malformed bytes from such a message.
+    """
+
+    def __init__(self, what: str, value_type: TypeForm[T], error: Callable[[str], Exception] = MalformedBytes) -> None:
+        self.what = what
+        self.value_type = value_type
+        self.error = error
+        self.encode: Callable[[T], bytes] = msgpack.Encoder().encode
+        self._decode: Callable[[bytes | memoryview], T] = msgpack.Decoder(value_type).decode
+
+    def decode(self, data: bytes | memoryview) -> T:
+        """Returns the value in `data`. Raises: the format's `error` unless `data` is exactly one valid value."""
+        try:
+            return self._decode(data)
+        except (ValueError, RecursionError, MemoryError) as cause:
+            # A few bytes can announce endless nesting, or billions of items.
+            why = "it is nested too deeply" if isinstance(cause, RecursionError) else str(cause) or "it is too large"
+            raise self.error(f"{self.what} is malformed: {why}") from cause
+
+
+class VersionedFormat(Format[T]):
+    """A format whose first byte is its version. Decoding a newer one raises `UnsupportedVersion`."""
+
+    def __init__(
+        self, what: str, value_type: TypeForm[T], error: Callable[[str], Exception] = MalformedBytes, *, version: int
+    ) -> None:
+        super().__init__(what, value_type, error)
+        self.version = version
+        first_byte, encode = bytes([version]), self.encode
+        self.encode = lambda value: first_byte + encode(value)
+
+    def decode(self, data: bytes | memoryview) -> T:
+        if data and data[0] != self.version:
+            if data[0] > self.version:
+                raise newer_version_error(self.what, found=data[0], known=self.version)
+            raise self.error(f"{self.what} is malformed: it has version {data[0]}, not {self.version}")
+        return Format.decode(self, data[1:])
+
+
+class JsonFormat(Format[T]):
+    """A format that people can read. Equal values have equal bytes, whatever the order of their dictionaries."""
+
+    def __init__(self, what: str, value_type: TypeForm[T], error: Callable[[str], Exception] = MalformedBytes) -> None:
+        super().__init__(what, value_type, error)
+        self.encode = json.Encoder(order="deterministic").encode
+        self._decode = json.Decoder(value_type).decode
