@@ -32,11 +32,11 @@ def slices_us(records: LmdbRecords) -> list[int]:
     for at in range(0, KEYS, PUTS_PER_ENTRY):
         puts = Command(PutMany(keys[at : at + PUTS_PER_ENTRY], [VALUE] * PUTS_PER_ENTRY), SHARD_WIDE)
         machine.apply(Index(machine.applied_index + 1), term, encode_batch([puts], proposed_ms=0))
-        if machine.unstored_bytes >= EngineSettings().memtable_bytes:
+        if machine.write_back.unstored_bytes >= EngineSettings().memtable_bytes:
             machine.begin_flush()
-        while machine.storing:
+        while machine.write_back.storing:
             began_ns = time.thread_time_ns()
-            machine.store_some()
+            machine.write_back.store_some()
             records.flush()
             taken.append((time.thread_time_ns() - began_ns) // 1000)
     return sorted(taken)

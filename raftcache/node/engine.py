@@ -498,7 +498,7 @@ class Engine:
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
-        unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
+        unstored_bytes = replica.machine.write_back.unstored_bytes if replica.machine is not None else 0
         was_open = replica.is_open
         replica.apply(now_ns, self._apply_budget)
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)

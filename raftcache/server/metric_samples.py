@@ -34,7 +34,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         eviction_stalls=engine.evictions.stalls,
         wal_bytes=engine.wal.log_bytes,
         memtable_bytes=sum(
-            each.machine.unstored_bytes for each in engine.replicas.values() if each.machine is not None
+            each.machine.write_back.unstored_bytes for each in engine.replicas.values() if each.machine is not None
         ),
         in_flight_requests=len(engine.pending),
         in_flight_bytes=engine.pending.bytes,

@@ -6,6 +6,9 @@ a log entry holds a batch of commands. The *revision* is a shard's counter of wr
 millisecond clock that advances only through the log; TTLs are measured in it.
 
 - `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
+- `applier`: applies the commands of an entry in steps, each at most once.
+- `executor`: checks and executes one command or read.
+- `write_back`: writes the changes from memory to the store.
 - `codec`: the binary format of log entries and of forwarded operations.
 - `retries`: tells a true retry from another write under the same session stamp.
 - `scan`: reads one page of a range scan.

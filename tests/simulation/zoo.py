@@ -102,6 +102,7 @@ from raftcache.shard.watch.feed import ShardFeed
 from raftcache.shard.watch.history import HistoryPage
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
+from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.machine import StateMachine
@@ -1018,9 +1019,9 @@ def applied_index_apart(patch: Patches) -> None:
 def checkpoint_of_a_mixture(patch: Patches) -> None:
     def flush(self: Flusher, replica: Replica, then: Callable[[], None]) -> None:
         machine = replica.machine
-        if machine is not None and not (machine.storing or machine.mid_entry):
+        if machine is not None and not (machine.write_back.storing or machine.mid_entry):
             machine.begin_flush()
-            machine.flushed = machine._position()
+            machine.write_back.flushed = machine._position()
             self._storing[replica.replica_id] = replica
         then()
 
@@ -1034,8 +1035,8 @@ def sessions_left_out(patch: Patches) -> None:
     def install(self: SnapshotTransfers, replica: Replica, ready: Ready) -> None:
         original(self, replica, ready)
         if replica.machine is not None:
-            old = replica.machine._sessions
-            replica.machine._sessions = SessionTable(old._limits, old._shard, old.last_number)
+            sessions = replica.machine._sessions
+            SessionTable.__init__(sessions, sessions._limits, sessions._shard, sessions.last_number)
 
     patch.set(SnapshotTransfers, "install", install)
 
@@ -1377,10 +1378,10 @@ def session_write_routed_by_slot(patch: Patches) -> None:
 
 @_bug("a closed shard refuses a retry before it looks into the session", "YugabyteDB #14005", "splits")
 def closed_shard_refuses_retries(patch: Patches) -> None:
-    def admit(self: StateMachine, stamp: SessionStamp, index: Index, position: int) -> Any:
-        return original(self, stamp, index, position) if self.is_open else self._not_open_failure()
+    def admit(self: EntryApplier, stamp: SessionStamp, index: Index, position: int) -> Any:
+        return original(self, stamp, index, position) if self._executor.is_open else self._executor._not_open_failure()
 
-    original = patch.set(StateMachine, "_admit", admit)
+    original = patch.set(EntryApplier, "_admit", admit)
 
 
 @_bug("a node refuses a retry because its own map says that the shard is closed", "a map proves nothing", "splits")

@@ -5,7 +5,7 @@ import pytest
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, Revision, Slot, Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import FlushedPosition, StateMachine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import limits as kv_limits
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal
 from raftcache.statemachine.model.limits import KvLimits
@@ -36,6 +36,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, STATE_KEY
 from raftcache.statemachine.verification import verify
+from raftcache.statemachine.write_back import FlushedPosition
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import TERM, Shard
 
@@ -505,16 +506,16 @@ def test_half_stored_records_cannot_be_loaded() -> None:
     shard = Shard(records=records)
     machine = shard.machine
     shard.run(*(Put(b"%d" % number, b"1") for number in range(20)))
-    for begin in (machine.begin_flush, machine.begin_storing, machine.begin_flush):
+    for begin in (machine.begin_flush, machine.write_back.begin_storing, machine.begin_flush):
         begin()
         shard.one(Put(b"meanwhile", b"1"))
-        while machine.storing:
-            assert machine.flushed is None
+        while machine.write_back.storing:
+            assert machine.write_back.flushed is None
             assert not verify(records).ok
             with pytest.raises(Corruption, match="has no record b'Mstate'"):
                 StateMachine(records, KvLimits())
-            machine.store_some(3)
-    assert machine.flushed == FlushedPosition(Index(4), TERM, b"members")
+            machine.write_back.store_some(3)
+    assert machine.write_back.flushed == FlushedPosition(Index(4), TERM, b"members")
     assert [] == verify(records).problems
     assert 5 == machine.applied_index
     assert 4 == StateMachine(records, KvLimits()).applied_index

@@ -43,9 +43,9 @@ def test_writes_beside_the_pass_are_no_damage(seed: int) -> None:
     def write() -> None:
         for key in rng.sample(KEYS, 100):
             shard.one(rng.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w", ttl_ms=5)]))
-        if not shard.machine.storing:
-            rng.choice([shard.machine.begin_storing, shard.machine.begin_flush])()
-        shard.machine.store_some(300)
+        if not shard.machine.write_back.storing:
+            rng.choice([shard.machine.write_back.begin_storing, shard.machine.begin_flush])()
+        shard.machine.write_back.store_some(300)
 
     audit_all(shard.machine, write)
     audit_all(shard.machine, write)

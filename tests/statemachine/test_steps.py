@@ -8,8 +8,8 @@ from raftcache.errors import BatchTooLarge
 from raftcache.ids import Index, Revision, Slot
 from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine import scan
+from raftcache.statemachine.applier import PUTS_AT_ONCE
 from raftcache.statemachine.codec import PutRun, encode_batch
-from raftcache.statemachine.machine import PUTS_AT_ONCE
 from raftcache.statemachine.model.lease_records import LEASES, key_of
 from raftcache.statemachine.model.results import GetResult, LeaseResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of

@@ -113,7 +113,7 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
             machine.apply(following, term, entry.data)
         else:
             partial.apply(entry)
-        if machine.unstored_bytes > UNSTORED_BYTES_MAX:
+        if machine.write_back.unstored_bytes > UNSTORED_BYTES_MAX:
             machine.flush()
             records.flush()
     machine.flush()

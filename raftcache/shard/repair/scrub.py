@@ -364,7 +364,9 @@ def _pass_bytes(replica: Replica) -> int:
     if replica.machine is None:
         return 0
     size = replica.space.state_bytes
-    records_bytes = max(size + replica.machine.unstored_bytes, replica.machine.record_count * RECORD_BYTES_MIN)
+    records_bytes = max(
+        size + replica.machine.write_back.unstored_bytes, replica.machine.record_count * RECORD_BYTES_MIN
+    )
     # The file also has free and pinned pages, seldom more than used ones.
     return 2 * FILE_BYTES + 2 * size + _verification_bytes(replica) + records_bytes
 

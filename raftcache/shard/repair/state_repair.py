@@ -47,7 +47,7 @@ class StateRepair:
 
         def flushed() -> None:
             replaced = replica.stopped or machine is not replica.machine or not replica.state.is_open
-            if replaced or machine is None or machine.flushed is None:
+            if replaced or machine is None or machine.write_back.flushed is None:
                 on_done(Unavailable(f"the state of shard {replica.shard} was closed or replaced"))
                 return
             try:

@@ -188,7 +188,7 @@ class BackupCopies:
         lacks entries that the backup needs, a later tick tries again.
         """
         machine = held.replica.machine
-        flushed = machine.flushed if machine is not None and self._registry.has_state(held.replica) else None
+        flushed = machine.write_back.flushed if machine is not None and self._registry.has_state(held.replica) else None
         if flushed is None or flushed.index < held.index_min:
             # The flush has failed, or it belonged to a checkpoint and began too early. The next tick tries again.
             self._copying = None

@@ -197,7 +197,9 @@ class Checkpointer:
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return 0
-        flush_bytes = min(FLUSH_BYTES_FACTOR * machine.unstored_bytes, state_bytes + 2 * machine.unstored_bytes)
+        flush_bytes = min(
+            FLUSH_BYTES_FACTOR * machine.write_back.unstored_bytes, state_bytes + 2 * machine.write_back.unstored_bytes
+        )
         return max(
             replica.checkpoint_log_bytes / min(settings.log_bytes_per_checkpoint, self._log_share_bytes(2)),
             pinned / max(settings.pinned_bytes_min, state_bytes // PINNED_DIVISOR),
@@ -250,7 +252,11 @@ class Checkpointer:
         """Makes the replica's state, which has just been flushed to its database, the next checkpoint, unless the flush
         failed or the replica has stopped.
         """
-        if replica.machine is None or replica.machine.flushed is None or not self._registry.is_running(replica):
+        if (
+            replica.machine is None
+            or replica.machine.write_back.flushed is None
+            or not self._registry.is_running(replica)
+        ):
             self._set_running(NO_REPLICA)
             return
         try:

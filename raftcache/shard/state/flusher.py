@@ -21,7 +21,8 @@ from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.replica.replica import Replica
-from raftcache.statemachine.machine import STORE_RECORDS, StateMachine
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.write_back import STORE_RECORDS
 
 CHECK_SPACE_EVERY_TICKS = 10
 """The ticks between two checks of each active state's free space. A state is also checked after its memtable was
@@ -73,7 +74,10 @@ each key that it finds.
 
 def _has_emptied_range(machine: StateMachine) -> bool:
     """Returns whether the memtable of `machine` has so many adjacent removed keys that it should be written early."""
-    return machine.unstored_removals >= REMOVED_KEYS_MAX and machine.removed_together >= REMOVED_TOGETHER_MAX
+    return (
+        machine.write_back.unstored_removals >= REMOVED_KEYS_MAX
+        and machine.write_back.removed_together >= REMOVED_TOGETHER_MAX
+    )
 
 
 class Flusher:
@@ -112,7 +116,7 @@ class Flusher:
             machine = replica.machine
             if replica.stopped or machine is None:
                 continue
-            unstored_bytes += machine.unstored_bytes
+            unstored_bytes += machine.write_back.unstored_bytes
             try:
                 if self._timers.is_due(CHECK_SPACE_EVERY_TICKS) and not replica.is_quiesced:
                     self._check_space(replica)
@@ -142,7 +146,7 @@ class Flusher:
         assert machine is not None, f"replica {replica.replica_id} applied without a state"
         if not replica.space.free_bytes:
             self._check_space(replica)
-        unstored_bytes = machine.unstored_bytes
+        unstored_bytes = machine.write_back.unstored_bytes
         grown = unstored_bytes - before_bytes
         self._unstored_bytes += grown
         if self._storing:
@@ -156,14 +160,14 @@ class Flusher:
         """Writes the replica's whole state, as of some entry in the near future, to LMDB. A second caller joins the
         flush in progress.
 
-        `then` is called when the flush ends, even if it failed. The replica's `machine.flushed` then says which entry
+        `then` is called when the flush ends, even if it failed. The replica's `machine.write_back.flushed` then says which entry
         was flushed, or is None after a failure.
         """
         assert replica.machine is not None, f"replica {replica.replica_id} has no state to flush"
         self._flush_callbacks.setdefault(replica.replica_id, []).append(then)
         machine = replica.machine
-        if not machine.storing:
-            self._begin(replica, machine.begin_storing if machine.mid_entry else machine.begin_flush)
+        if not machine.write_back.storing:
+            self._begin(replica, machine.write_back.begin_storing if machine.mid_entry else machine.begin_flush)
 
     def close(self) -> None:
         """Stops writing memtables to LMDB in the background, and forgets the callbacks that wait for that. The caller
@@ -177,12 +181,12 @@ class Flusher:
     def _with_largest_memtable(self) -> Replica:
         """Returns the running replica whose memtable (its writes that are not in LMDB yet) takes the most memory."""
         states = [each for each in self._replicas.values() if each.machine is not None and not each.stopped]
-        return max(states, key=lambda each: each.machine.unstored_bytes if each.machine is not None else 0)
+        return max(states, key=lambda each: each.machine.write_back.unstored_bytes if each.machine is not None else 0)
 
     def _store(self, replica: Replica) -> None:
         """Freezes the replica's memtable and queues it to be written, unless it is queued already."""
         if replica.replica_id not in self._storing and replica.machine is not None:
-            self._begin(replica, replica.machine.begin_storing)
+            self._begin(replica, replica.machine.write_back.begin_storing)
 
     def _begin(self, replica: Replica, begin: Callable[[], None]) -> None:
         """Queues the replica to have its memtable written to LMDB, and calls `begin`, which freezes that memtable. An
@@ -217,9 +221,11 @@ class Flusher:
             self._end(replica)
         else:
             try:
-                while machine.storing:
+                while machine.write_back.storing:
                     started_ns = self._env.clock.monotonic_ns()
-                    stored_bytes = machine.store_some(DEBT_RECORDS if self._owed_bytes > DEBT_BYTES else STORE_RECORDS)
+                    stored_bytes = machine.write_back.store_some(
+                        DEBT_RECORDS if self._owed_bytes > DEBT_BYTES else STORE_RECORDS
+                    )
                     replica.state.flush()
                     self._env.observer.flushed(self._env.clock.monotonic_ns() - started_ns)
                     self._unstored_bytes -= stored_bytes
@@ -227,9 +233,9 @@ class Flusher:
                     if self._owed_bytes <= 0:
                         self._owed_bytes = 0
                         break
-                if not machine.storing:
+                if not machine.write_back.storing:
                     self._check_space(replica)
-                    if replica.replica_id in self._flush_callbacks and machine.flushed is None:
+                    if replica.replica_id in self._flush_callbacks and machine.write_back.flushed is None:
                         self._flush_between_entries(replica, machine)
                     else:
                         self._end(replica)
@@ -249,16 +255,16 @@ class Flusher:
             machine.begin_flush()
             return
         self._storing[replica.replica_id] = self._storing.pop(replica.replica_id)
-        if not any(each.machine is not None and each.machine.storing for each in self._storing.values()):
+        if not any(each.machine is not None and each.machine.write_back.storing for each in self._storing.values()):
             # Nothing is being written, so nothing is behind. The debt of a long entry would be paid in one turn.
             self._owed_bytes = 0
         if _has_emptied_range(machine):
-            machine.begin_storing()
+            machine.write_back.begin_storing()
         elif self._unstored_bytes >= self._env.settings.memtable_bytes:
             # While the queue is not empty, `on_applied` leaves it to the slices to bound the memory.
             largest = self._with_largest_memtable()
             if largest is replica:
-                machine.begin_storing()
+                machine.write_back.begin_storing()
             else:
                 self._store(largest)
 
@@ -282,7 +288,7 @@ class Flusher:
         machine, observer = replica.machine, self._env.observer
         assert machine is not None, f"replica {replica.replica_id} has no state to measure"
         stored, limit = replica.state.space()
-        taken = stored + PAGES_PER_RECORD * machine.unstored_bytes
+        taken = stored + PAGES_PER_RECORD * machine.write_back.unstored_bytes
         replica.space.state_bytes = stored
         replica.space.free_bytes = max(1, limit - taken) if limit else 1 << 62
         full = (
@@ -290,7 +296,7 @@ class Flusher:
             if limit
             else False
         )
-        if full and machine.unstored_bytes:
+        if full and machine.write_back.unstored_bytes:
             # Once written, the records may take less than this estimate.
             self._store(replica)
         if full and not replica.space.local_refusal:

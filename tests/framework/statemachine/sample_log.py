@@ -95,10 +95,10 @@ def store(machine: StateMachine, number: int) -> None:
     """Does a full flush, begins an incremental one, or continues it, depending on `number`."""
     if number % 5 == 0:
         machine.flush()
-    elif machine.storing:
-        machine.store_some(3)
+    elif machine.write_back.storing:
+        machine.write_back.store_some(3)
     elif number % 2:
-        machine.begin_storing()
+        machine.write_back.begin_storing()
     else:
         machine.begin_flush()
 

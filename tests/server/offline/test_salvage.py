@@ -313,8 +313,8 @@ def test_checkpoint_is_found_without_manifest_and_meta_pages(replica: Replica) -
     checkpoint = replica.checkpoint().checkpoint
     for key in KEYS[::50]:
         replica.run(Append(key, b"later"))
-        replica.machine.begin_storing()
-        replica.machine.store_some()
+        replica.machine.write_back.begin_storing()
+        replica.machine.write_back.store_some()
         replica.records.flush()
     path = Path(replica.copy())
     path.write_bytes(bytes(8192) + path.read_bytes()[8192:])

@@ -176,16 +176,16 @@ def test_state_is_not_stored_where_it_would_be_lost() -> None:
     nodes.ask(node, Delete(b"other"))
     nodes.tick(30)
     assert replica.machine is not None
-    assert not replica.machine.unstored_bytes, "writes are refused already; that is what the rest is for"
+    assert not replica.machine.write_back.unstored_bytes, "writes are refused already; that is what the rest is for"
     node.disk_free = 0
     nodes.ask(node, Delete(b"before"))
     nodes.tick(30)
-    assert replica.machine.unstored_bytes
+    assert replica.machine.write_back.unstored_bytes
     node.engine.checkpointer.begin(replica)
     assert not node.engine.checkpointer.running
     node.disk_free = 1 << 40
     nodes.tick(30)
-    assert not replica.machine.unstored_bytes
+    assert not replica.machine.write_back.unstored_bytes
 
 
 def batch(*operations: Operation) -> bytes:

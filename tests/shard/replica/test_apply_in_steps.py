@@ -149,7 +149,7 @@ def test_flush_waits_for_the_end_of_an_entry() -> None:
     asked = [nodes.ask(node, Append(b"trail", b"x"), run=False) for _ in range(200)]
     next(_ for _ in turns(node) if machine_of(node).mid_entry)
     flushed = []
-    node.engine.flusher.flush(node.replica(), lambda: flushed.append(machine_of(node).flushed))
+    node.engine.flusher.flush(node.replica(), lambda: flushed.append(machine_of(node).write_back.flushed))
     nodes.run()
     assert [asked[0].reply.index] == [each and each.index for each in flushed]
 
@@ -160,7 +160,7 @@ def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
     nodes, follower = follower_in_mid_entry()
     machine, flushed = machine_of(follower), []
     current = machine.applied_index + 1
-    follower.engine.flusher.flush(follower.replica(), lambda: flushed.append(machine.flushed))
+    follower.engine.flusher.flush(follower.replica(), lambda: flushed.append(machine.write_back.flushed))
     nodes.run()
     assert [current] == [each and each.index for each in flushed]
 

@@ -7,9 +7,10 @@ from raftcache.ids import ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Request
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
-from raftcache.statemachine.machine import STORE_RECORDS, StateMachine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import Delete, GetResult, PutMany
+from raftcache.statemachine.write_back import STORE_RECORDS, WriteBack
 from raftcache.storage.state.store import StateStore
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
@@ -34,13 +35,13 @@ def machine_of(replica: Replica) -> StateMachine:
 def stored(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """How much each slice stored."""
     slices: list[int] = []
-    original = StateMachine.store_some
+    original = WriteBack.store_some
 
-    def store_some(self: StateMachine, *limits: int) -> int:
+    def store_some(self: WriteBack, *limits: int) -> int:
         slices.append(original(self, *limits))
         return slices[-1]
 
-    monkeypatch.setattr(StateMachine, "store_some", store_some)
+    monkeypatch.setattr(WriteBack, "store_some", store_some)
     return slices
 
 
@@ -56,7 +57,7 @@ def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
         [(0, 50, b"v")] * 30 + [(n * 20, 20, bytes(100)) for n in range(100)] + [(0, 4, bytes(20_000))] * 10
     ):
         put_many(nodes, node, first, count, value)
-        most = max(most, machine.unstored_bytes)
+        most = max(most, machine.write_back.unstored_bytes)
     assert MEMTABLE_BYTES / 4 < most < MEMTABLE_BYTES * 2.5, "one apply may bring 80,000 bytes more"
     assert len(stored) > 5
     found = nodes.get(node, b"k001000").result
@@ -78,7 +79,7 @@ def test_memory_is_bounded_while_writes_never_pause() -> None:
         node.engine.submit([asked.request], asked)
         while not asked.replies:
             assert node.scheduler.step()
-        most = max(most, machine.unstored_bytes)
+        most = max(most, machine.write_back.unstored_bytes)
     assert 10 * MEMTABLE_BYTES < most < 20 * MEMTABLE_BYTES
 
 
@@ -94,7 +95,7 @@ def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]
         put_many(nodes, node, first, 100, bytes(100))
     nodes.tick()
     assert [] == stored
-    assert 5 * MEMTABLE_BYTES < machine_of(node.replica()).unstored_bytes
+    assert 5 * MEMTABLE_BYTES < machine_of(node.replica()).write_back.unstored_bytes
     node.disk_free = 1 << 40
     node.engine.checkpointer.begin(node.replica())
     node.engine.tick()
@@ -117,11 +118,11 @@ def test_states_of_many_shards_share_the_memory() -> None:
         by_shard[node.engine.owner(slot_of(key))].append(key)
     nodes.put(node, by_shard[2][0])
     small, large = machine_of(node.replica(ShardId(2))), machine_of(node.replica())
-    before = small.unstored_bytes
+    before = small.write_back.unstored_bytes
     for key in by_shard[1]:
         nodes.put(node, key, bytes(100))
-        assert large.unstored_bytes <= MEMTABLE_BYTES
-    assert 0 < before == small.unstored_bytes
+        assert large.write_back.unstored_bytes <= MEMTABLE_BYTES
+    assert 0 < before == small.write_back.unstored_bytes
     assert MEMTABLE_BYTES < 200 * len(by_shard[1])
 
 
@@ -131,9 +132,9 @@ def test_memory_that_was_stored_is_free_at_once() -> None:
     node = nodes.lead()
     machine = machine_of(node.replica())
     put_many(nodes, node, 0, 2, bytes(MEMTABLE_BYTES // 2))
-    assert 0 == machine.unstored_bytes
+    assert 0 == machine.write_back.unstored_bytes
     put_many(nodes, node, 2, 1, b"v")
-    assert 0 < machine.unstored_bytes
+    assert 0 < machine.write_back.unstored_bytes
 
 
 def test_memory_of_a_quiesced_shard_counts() -> None:
@@ -147,7 +148,7 @@ def test_memory_of_a_quiesced_shard_counts() -> None:
         nodes.until(lambda: all(each.is_quiesced for each in replicas), "both shards to sleep")
         nodes.tick()
         nodes.put(node, keys[replica.shard], bytes(MEMTABLE_BYTES * 2 // 3))
-    assert sum(machine_of(replica).unstored_bytes for replica in replicas) < MEMTABLE_BYTES
+    assert sum(machine_of(replica).write_back.unstored_bytes for replica in replicas) < MEMTABLE_BYTES
 
 
 @pytest.mark.slow
@@ -158,7 +159,7 @@ def test_little_waits_where_the_state_has_little_space(monkeypatch: pytest.Monke
     node = nodes.lead()
     for first in range(0, 1_000, 10):
         put_many(nodes, node, first, 10, b"v")
-        assert machine_of(node.replica()).unstored_bytes < MEMTABLE_BYTES / 4
+        assert machine_of(node.replica()).write_back.unstored_bytes < MEMTABLE_BYTES / 4
 
 
 @pytest.mark.slow
@@ -171,7 +172,7 @@ def test_removed_keys_are_stored_soon() -> None:
     most = 0
     for number in range(2 * REMOVED_KEYS_MAX):
         nodes.ask(node, Delete(b"k%06d" % number))
-        most = max(most, machine.unstored_removals)
+        most = max(most, machine.write_back.unstored_removals)
     assert REMOVED_KEYS_MAX / 2 < most <= REMOVED_KEYS_MAX
 
 
@@ -184,7 +185,7 @@ def test_scattered_removals_wait_in_memory() -> None:
     for number in range(0, 3 * REMOVED_KEYS_MAX, 2):
         nodes.ask(node, Delete(b"k%06d" % number), run=False)
     nodes.run()
-    assert 3 * REMOVED_KEYS_MAX // 2 == machine_of(node.replica()).unstored_removals
+    assert 3 * REMOVED_KEYS_MAX // 2 == machine_of(node.replica()).write_back.unstored_removals
 
 
 @pytest.mark.interpreted
@@ -196,19 +197,19 @@ def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: p
     nodes.lead(ShardId(2))
     put_many(nodes, node, 0, 1, b"v")
     replica, other = node.replica(), node.replica(ShardId(2))
-    broken, original = machine_of(replica), getattr(StateMachine, part)
+    broken, original = machine_of(replica), getattr(WriteBack, part)
 
-    def begin(self: StateMachine) -> None:
-        if self is broken:
+    def begin(self: WriteBack, *arguments: object) -> None:
+        if self is broken.write_back:
             raise Corruption("found while it begins")
-        original(self)
+        original(self, *arguments)
 
-    monkeypatch.setattr(StateMachine, part, begin)
+    monkeypatch.setattr(WriteBack, part, begin)
     if part == "begin_flush":
         node.engine.checkpointer.begin(replica)
     else:
         monkeypatch.setattr(
-            StateMachine, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken)))
+            WriteBack, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken.write_back)))
         )
         node.engine.flusher.tick()
         node.engine.flusher.on_applied(other, 0)

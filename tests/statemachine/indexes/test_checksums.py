@@ -95,9 +95,9 @@ def test_writes_beside_the_listing_are_no_damage(seed: int) -> None:
             shard.run(
                 *[draw.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w"), Touch(key, 9)]) for key in keys]
             )
-            if not machine.storing:
-                machine.begin_storing()
-            machine.store_some(50)
+            if not machine.write_back.storing:
+                machine.write_back.begin_storing()
+            machine.write_back.store_some(50)
         machine.extend_checksums()
     machine.flush()
     records = machine.table.records

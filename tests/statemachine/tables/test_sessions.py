@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import NO_USER, Index, Revision, Slot, UserId
-from raftcache.statemachine import machine as machine_module
+from raftcache.statemachine import write_back
 from raftcache.statemachine.codec import encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import seal
@@ -449,7 +449,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
     )
     ranges = ((Slot(0), Slot(12_000)),)
     together, one_by_one, by_column = [Shard(limits=limits, ranges=ranges) for _ in range(3)]
-    one_by_one.machine._admit_run = lambda run, slots, index, position: None  # type: ignore[method-assign]
+    one_by_one.machine._applier._admit_run = lambda run, slots, index, position: None  # type: ignore[method-assign]
     shards = together, one_by_one, by_column
     sessions = [shard.open() for shard in shards for _ in range(2)][:2]
     for _ in range(data.draw(st.integers(1, 8))):
@@ -520,7 +520,7 @@ def test_run_that_begins_with_the_last_number_of_another_repeats_nothing(shard: 
 @pytest.mark.interpreted
 def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pytest.MonkeyPatch) -> None:
     """A flush stores the sessions as they were when it began, even if they are used, closed or opened meanwhile."""
-    monkeypatch.setattr(machine_module, "STORE_SESSIONS", 1)
+    monkeypatch.setattr(write_back, "STORE_SESSIONS", 1)
     records = MemoryRecords()
     shard = Shard(limits=KvLimits(sessions_max=6), records=records)
     sessions = [shard.open() for _ in range(6)]
@@ -539,10 +539,10 @@ def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pyte
         lambda: [shard.open() for _ in range(2)],
         lambda: shard.one(CloseSession(sessions[0])),
     ]
-    while shard.machine.storing:
+    while shard.machine.write_back.storing:
         if changes:
             changes.pop(0)()
-        shard.machine.store_some()
+        shard.machine.write_back.store_some()
     assert not changes
     assert [] == verify(records).problems
     assert dict(expected.records.scan(b"S", b"T")) == dict(records.scan(b"S", b"T"))

@@ -16,11 +16,12 @@ from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.server.offline.unsafe_recovery import SCRATCH
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.machine import STORE_BYTES, STORE_RECORDS, StateMachine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
 from raftcache.statemachine.verification import verify
+from raftcache.statemachine.write_back import STORE_BYTES, STORE_RECORDS
 from raftcache.storage.lmdb.pages import CommitReader
 from raftcache.storage.lmdb.records import KEY_BYTES_MAX, LmdbConfig, LmdbRecords
 from raftcache.storage.state.engine import StateLost
@@ -223,9 +224,9 @@ def test_file_that_is_none_of_lmdb_is_damage(tmp_path: Path) -> None:
 
 def store(machine: StateMachine) -> None:
     """Stores the recent records, without what a checkpoint needs beside them."""
-    machine.begin_storing()
-    while machine.storing:
-        machine.store_some()
+    machine.write_back.begin_storing()
+    while machine.write_back.storing:
+        machine.write_back.store_some()
 
 
 @pytest.mark.parametrize(("value_bytes", "per_page"), [(900, 4), (1024, 3), (1500, 2)])

@@ -88,9 +88,9 @@ def test_start_goes_back_to_the_checkpoint(replica: Replica) -> None:
 def test_half_stored_state_becomes_no_checkpoint(replica: Replica) -> None:
     """Records that are between two flushes are not a consistent state, so no manifest names them."""
     replica.put(b"b", b"1")
-    replica.machine.begin_storing()
-    while replica.machine.storing:
-        replica.machine.store_some()
+    replica.machine.write_back.begin_storing()
+    while replica.machine.write_back.storing:
+        replica.machine.write_back.store_some()
 
     with pytest.raises(Corruption):
         replica.store.checkpoint_now()

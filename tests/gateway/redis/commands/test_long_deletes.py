@@ -205,12 +205,12 @@ def test_a_waiting_checkpoint_does_not_hold_back_the_removals() -> None:
 
     def measured_step() -> bool:
         if machine.mid_command and len(stored_bytes) == 1:
-            leader.engine.flusher.flush(leader.replica(), lambda: flushed.append(machine.flushed))
-        before, is_measured = machine.unstored_bytes, machine.mid_command or len(stored_bytes) > 1
+            leader.engine.flusher.flush(leader.replica(), lambda: flushed.append(machine.write_back.flushed))
+        before, is_measured = machine.write_back.unstored_bytes, machine.mid_command or len(stored_bytes) > 1
         more = step()
         if is_measured:
-            stored_bytes.append(before - machine.unstored_bytes)
-            assert machine.unstored_removals < 2 * REMOVED_KEYS_MAX
+            stored_bytes.append(before - machine.write_back.unstored_bytes)
+            assert machine.write_back.unstored_removals < 2 * REMOVED_KEYS_MAX
         return more
 
     with patch.object(leader.scheduler, "step", measured_step):

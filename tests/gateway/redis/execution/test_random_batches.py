@@ -15,7 +15,7 @@ from raftcache.gateway.redis.execution.leader_call import TOPIC
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.state.env import RedisSettings
-from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.operations import CheckUnchanged
 from tests.framework.gateway.redis_servers import RedisServers, Words
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
@@ -150,12 +150,12 @@ def unchanged_batch_takes_no_read_index(patch: pytest.MonkeyPatch) -> None:
 def only_the_first_stamp_is_kept(patch: pytest.MonkeyPatch) -> None:
     """The sessions know nothing of the later calls of a batch."""
 
-    def commit_once(self: StateMachine, command: object, commit: object, *position: int) -> object:
+    def commit_once(self: EntryApplier, command: object, commit: object, *position: int) -> object:
         del commit.replies[1:]
         return original(self, command, commit, *position)
 
-    original = StateMachine._commit_once
-    patch.setattr(StateMachine, "_commit_once", commit_once)
+    original = EntryApplier._commit_once
+    patch.setattr(EntryApplier, "_commit_once", commit_once)
 
 
 def refused_call_leaves_its_writes(patch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,309 @@
+"""Applies the commands of a log entry in order, each at most once, in steps of bounded work."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from raftcache.errors import (
+    InvalidRequest,
+    SessionWindow,
+    Unavailable,
+)
+from raftcache.ids import Index, Revision, ShardId, Slot
+from raftcache.statemachine.codec import PutRun
+from raftcache.statemachine.executor import OperationExecutor
+from raftcache.statemachine.model.limits import (
+    CEILINGS,
+    all_fit,
+)
+from raftcache.statemachine.model.slots import slots_in
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
+from raftcache.statemachine.operations import (
+    Command,
+    DeleteKeys,
+    Failure,
+    KeyEntry,
+    Operation,
+    OptimisticCommit,
+    PutMany,
+    PutManyResult,
+    Result,
+    WriteResult,
+    value_bytes,
+)
+from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
+from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
+from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain, shard_of_session
+
+PUTS_AT_ONCE: Final = 64
+"""The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""
+COMMAND_STEP_BYTES: Final = 4 << 20
+"""The least work, in `KeyTable.work_bytes`, that a command does on removing the keys of leases before it may pause."""
+_STAMP_NOT_NEW = Failure(
+    SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
+)
+
+
+class EntryApplier:
+    """Applies commands, and answers their retries from the sessions.
+
+    Its generators append to `results`, and yield when the work has reached `pause_at`. In all methods, `index` is the
+    entry's index, and `position` the command's position in it.
+    """
+
+    def __init__(self, shard: ShardId, keys: KeyTable, sessions: SessionTable, executor: OperationExecutor) -> None:
+        self.namespaces_epoch = ANY_EPOCH
+        """The epoch of the list of namespaces under which the commands of the current entry were made."""
+        self.pause_at = NO_PAUSE
+        """The value of `KeyTable.work_bytes` at which the current step ends."""
+        self.mid_command = False
+        """Whether a command that must appear atomic is partly applied."""
+        self._shard = shard
+        self._keys = keys
+        self._sessions = sessions
+        self._executor = executor
+
+    def apply(
+        self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
+    ) -> Iterator[None]:
+        """Applies `commands` of the log entry `index`, and appends their results to `results`.
+
+        `position` is the first command's position in the entry.
+
+        It never yields after the last command has ended.
+        """
+        keys = self._keys
+        for command in commands:
+            if keys.work_bytes >= self.pause_at:
+                yield
+            keys.work_bytes += RECORD_WORK_BYTES
+            if isinstance(command, PutRun):
+                yield from self._apply_run(command, index, position, results)
+                position += len(command.keys)
+                continue
+            operation, stamp = command.operation, command.stamp
+            if type(operation) is PutMany and stamp is None:
+                yield from self._apply_puts(operation, results)
+            elif isinstance(operation, (DeleteKeys, PutMany)):
+                yield from self._apply_bulk(command, operation, index, position, results)
+            elif stamp is not None:
+                results.append(self._execute_once(command, stamp, index, position))
+            elif isinstance(operation, OptimisticCommit) and operation.replies:
+                results.append(self._commit_once(command, operation, index, position))
+                position += len(operation.replies) - 1
+            else:
+                results.append(self._executor.execute(command, index, position, self.namespaces_epoch))
+            if keys.pending_work is not None:
+                yield from self._finish_command(keys.pending_work)
+                if type(result := results[-1]) is WriteResult:
+                    result.revision = keys.revision  # Each lease that expires takes a revision.
+            position += 1
+
+    def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
+        """Removes the keys of the leases that a command has ended, by running the generator `rest`."""
+        keys = self._keys
+        begun_bytes = keys.work_bytes
+        for _ in rest:
+            if keys.work_bytes >= max(self.pause_at, begun_bytes + COMMAND_STEP_BYTES):
+                yield
+                begun_bytes = keys.work_bytes
+        keys.pending_work = None
+
+    # --- Sessions ---
+
+    def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
+        """Executes a command unless its session has seen `stamp` before."""
+        admitted = self._admit(stamp, index, position)
+        if not isinstance(admitted, ShardSession):
+            return self._reply_to_retry(command.operation, stamp, admitted)
+        result = self._executor.execute(command, index, position, self.namespaces_epoch)
+        self._cache_reply(admitted, command.operation, stamp, result)
+        return result
+
+    def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
+        """Executes the `commit` of a batch of transactions if none of them has been executed before, and caches the
+        reply of each under its session stamp.
+
+        `index` and `position` locate the command in the log. Each stamp takes a position of its own from there on,
+        because the positions keep the order of the sessions across a restart.
+        """
+        alone = len(commit.replies) == 1
+        sessions: list[ShardSession] = []
+        for stamp, _ in commit.replies:
+            admitted = self._admit(stamp, index, position + len(sessions))
+            self._keys.work_bytes += RECORD_WORK_BYTES
+            if not isinstance(admitted, ShardSession):
+                self._keys.work_bytes += value_bytes(admitted)
+                return admitted if alone else _STAMP_NOT_NEW
+            sessions.append(admitted)
+        for at, session in enumerate(sessions):
+            # A later stamp of the commit may have acknowledged an earlier one.
+            if commit.replies[at][0].sequence < session.first_unacked:
+                return _STAMP_NOT_NEW
+        result = self._executor.execute(command, index, position, self.namespaces_epoch)
+        if type(result) is WriteResult and result.succeeded:
+            for at, session in enumerate(sessions):
+                stamp, reply = commit.replies[at]
+                cached = WriteResult(result.revision, True, KeyEntry(b"", reply, 0, Revision(0), Revision(0)))
+                self._sessions.cache_reply(session, stamp.sequence, cached)
+        elif alone and type(result) is Failure and self._is_final(result):
+            self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
+        return result
+
+    def _admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
+        """Returns the session of the write with this `stamp` if the write is new, and otherwise the result to send.
+        `index` and `position` locate the write in the log.
+        """
+        if not self._executor.is_open and shard_of_session(stamp.session) > self._shard:
+            # The session may be alive in a child of this shard, of which the sender's node has not heard yet.
+            return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")
+        return self._sessions.admit(stamp, index, position)
+
+    def _reply_to_retry(self, operation: Operation, stamp: SessionStamp, cached: Result) -> Result:
+        """Returns `cached`, or a `Failure` if that is the result of another operation with the same stamp."""
+        self._keys.work_bytes += value_bytes(cached)
+        digest = self._sessions.cached_digest(stamp) if is_compared(stamp) else None
+        return cached if digest is None else retry_refusal(operation, digest) or cached
+
+    def _cache_reply(self, session: ShardSession, operation: Operation, stamp: SessionStamp, result: Result) -> None:
+        """Keeps `result` for the retries of `operation`, if it is final."""
+        if self._is_final(result):
+            digest = digest_of_operation(operation) if is_compared(stamp) and not is_plain(result) else b""
+            self._sessions.cache_reply(session, stamp.sequence, result, digest)
+
+    def _is_final(self, result: Result) -> bool:
+        """Returns whether the client's session keeps `result` as the reply to all other attempts of the write.
+
+        It keeps `WrongShard` too, because another attempt may name another slot if its namespace has changed. A shard
+        that is not open refuses every attempt anyway.
+        """
+        return type(result) is not Failure or (self._executor.is_open and result.reason != Unavailable.reason)
+
+    # --- Commands that pause between their keys ---
+
+    def _apply_bulk(
+        self, command: Command, operation: DeleteKeys | PutMany, index: Index, position: int, results: list[Result]
+    ) -> Iterator[None]:
+        """Applies the `operation` of `command`, unless its session has seen it before."""
+        stamp, session = command.stamp, None
+        if stamp is not None:
+            admitted = self._admit(stamp, index, position)
+            if not isinstance(admitted, ShardSession):
+                results.append(self._reply_to_retry(operation, stamp, admitted))
+                return
+            session = admitted
+        if failure := self._executor.refusal(command):
+            results.append(failure)
+        elif isinstance(operation, PutMany):
+            yield from self._apply_puts(operation, results)
+        else:
+            yield from self._apply_deletes(operation, results)
+        if stamp is not None and session is not None:
+            self._cache_reply(session, operation, stamp, results[-1])
+
+    def _apply_deletes(self, deletes: DeleteKeys, results: list[Result]) -> Iterator[None]:
+        """Deletes the keys of `deletes`, while reads wait."""
+        table = self._keys
+        if failure := table.namespaces.refusal(deletes.namespace, self.namespaces_epoch):
+            results.append(failure)
+            return
+        existed: list[bool] = []
+        self.mid_command, has_paused = True, False
+        for exists in deletes.delete_each(table):
+            existed.append(exists)
+            if table.work_bytes >= self.pause_at:
+                has_paused = True
+                yield
+        self.mid_command = False
+        if has_paused:
+            self.pause_at = 0  # The reads that have waited get their turn before the next command.
+        results.append(WriteResult(table.revision, True, KeyEntry(b"", bytes(existed), 0, Revision(0), Revision(0))))
+
+    def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
+        """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`."""
+        table, keys, values, namespace = self._keys, puts.keys, puts.values, puts.namespace
+        try:
+            puts.check(CEILINGS, internal=True)
+        except InvalidRequest as refusal:
+            results.append(Failure(refusal.reason, refusal.message))
+            return
+        slots, owned = slots_in(namespace, keys), table.owned
+        refused: list[int] = []
+        failure = namespace_refusal = self._keys.namespaces.refusal(namespace, self.namespaces_epoch)
+        for lo in range(0, len(keys), PUTS_AT_ONCE):
+            hi = min(lo + PUTS_AT_ONCE, len(keys))
+            if (
+                namespace_refusal is None
+                and table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace)
+                and all(owned[slot] for slot in slots[lo:hi])
+            ):
+                yield from self._put_all(puts, slots, lo, hi)
+                continue
+            for at in range(lo, hi):
+                if at and table.work_bytes >= self.pause_at:
+                    yield
+                over_quota = namespace_refusal or table.over_quota({keys[at]: values[at]}, namespace)
+                if over_quota is None and owned[slots[at]]:
+                    yield from self._put_all(puts, slots, at, at + 1)
+                else:
+                    refused.append(at)
+                    failure = failure or over_quota
+        # A result has only one reason. `WrongShard` is safe for all: each refused put is retried and gets its own
+        # reason.
+        if not all(owned[slots[at]] for at in refused):
+            failure = None
+        results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
+
+    def _put_all(self, puts: PutMany | PutRun, slots: list[Slot], lo: int, hi: int) -> Iterator[None]:
+        """Writes the puts at the positions `[lo, hi)` of the batch `puts`, which the caller has checked already.
+
+        `slots` are the slots of the batch's keys.
+
+        It may yield after any put, because a small put may replace a large value, which has to be read and verified.
+        """
+        table = self._keys
+        while lo < hi:
+            if lo and table.work_bytes >= self.pause_at:
+                yield
+            end = min(lo + PUTS_AT_ONCE, hi)
+            lo += table.put(
+                puts.keys[lo:end], puts.values[lo:end], puts.ttl_ms, puts.namespace, slots[lo:end], self.pause_at
+            )
+            if table.pending_work is not None:
+                yield from self._finish_command(table.pending_work)
+
+    def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
+        """Applies a `PutRun` (consecutive puts of one session) in bulk if possible, and otherwise one by one.
+
+        The results are appended only after the last pause, because they may all belong to one request.
+        """
+        table, keys, count = self._keys, run.keys, len(run.keys)
+        slots = slots_in(run.namespace, keys)
+        session = self._admit_run(run, slots, index, position)
+        if session is None:
+            singles: list[Result] = []
+            yield from self.apply(run.commands(), index, position, singles)
+            results.extend(singles)
+            return
+        revision = table.revision
+        yield from self._put_all(run, slots, 0, count)
+        self._sessions.cache_run_replies(session, run.stamp.sequence, revision, count)
+        results.append(PutManyResult(table.revision, count))
+
+    def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> ShardSession | None:
+        """Checks whether the puts of `run`, which are consecutive writes of one session, can be applied in bulk with
+        the same effect as one by one.
+
+        If so, it admits their sequence numbers in the session and returns the session. It returns None and changes
+        nothing if any put might be refused or is a retry.
+        """
+        owned = self._keys.owned
+        if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
+            return None
+        if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
+            return None
+        if self._keys.namespaces.refusal(run.namespace, self.namespaces_epoch):
+            return None
+        if not self._keys.has_quota_for_all(run.keys, run.values, run.namespace):
+            return None
+        return self._sessions.admit_run(run.stamp, len(run.keys), index, position)

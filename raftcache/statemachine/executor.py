@@ -1,0 +1,274 @@
+"""Executes one command or read on the tables of a shard.
+
+A command is first evaluated, and written only when nothing can refuse it any more. So a command whose result is a
+`Failure` has changed nothing. The message of a failure may quote the state, but nothing that differs between nodes.
+"""
+
+from raftcache.errors import (
+    Fenced,
+    InvalidRequest,
+    LeaseExpired,
+    Unavailable,
+    WrongShard,
+    WrongType,
+)
+from raftcache.ids import Index, Slot, Term
+from raftcache.statemachine.model.collection_records import wrong_type_error
+from raftcache.statemachine.model.layout import (
+    FIRST_NAMED_NAMESPACE,
+)
+from raftcache.statemachine.model.limits import (
+    ASKED_KEY_BYTES_MAX,
+    CEILINGS,
+    KEY_BYTES_CEILING,
+    KvLimits,
+    describe_key,
+)
+from raftcache.statemachine.model.restore_revisions import session_number_min
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
+from raftcache.statemachine.operations import (
+    SYSTEM_NAMESPACE,
+    CheckUnchanged,
+    CloseSession,
+    Command,
+    DeleteMany,
+    Failure,
+    Get,
+    GetResult,
+    KeyOperation,
+    KeyspaceRead,
+    LeaseOperation,
+    MaintenanceOperation,
+    OpenSession,
+    Operation,
+    OptimisticCommit,
+    PickKey,
+    Put,
+    Restore,
+    Result,
+    Scan,
+    SessionResult,
+    SetCachedSlots,
+    SetNamespaces,
+    SplitOperation,
+    Transaction,
+    WriteResult,
+    value_bytes,
+)
+from raftcache.statemachine.scan import scan
+from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
+from raftcache.statemachine.tables.meta import (
+    ShardPhase,
+    SlotOwnership,
+)
+from raftcache.statemachine.tables.sessions import SessionTable
+from raftcache.statemachine.tables.write_set import WriteSet
+
+
+class OperationExecutor:
+    """Checks an operation against the limits, the shard's slots and its namespaces, and executes it."""
+
+    def __init__(self, keys: KeyTable, sessions: SessionTable, ownership: SlotOwnership, limits: KvLimits) -> None:
+        self.term = Term(0)
+        """The term of the entry that is being applied."""
+        self.is_open = False
+        """Whether the shard's phase is open."""
+        self._keys = keys
+        self._sessions = sessions
+        self._ownership = ownership
+        self._limits = limits
+        self._follow_phase()
+
+    def execute(self, command: Command, index: Index, position: int, namespaces_epoch: int) -> Result:
+        """Checks and executes the command at `position` in the entry `index`, whose namespace was looked up in the list
+        with `namespaces_epoch`. `PutMany` and `DeleteKeys` may pause, so `EntryApplier` executes those.
+        """
+        operation, keys = command.operation, self._keys
+        # Most writes of a cache are plain puts.
+        if type(operation) is Put and operation.is_plain():
+            key = operation.key
+            if slot_in(operation.namespace, key) != command.slot:
+                # Accounted to the wrong slot, the record would fail every later verification.
+                return _misrouted_failure(key, command.slot)
+            names, values = [key], [operation.value]
+            is_served = keys.namespaces.refusal(operation.namespace, namespaces_epoch) is None
+            if is_served and keys.has_quota_for_all(names, values, operation.namespace):
+                if not keys.owned[command.slot]:
+                    return self._wrong_shard(command.slot)
+                keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
+                return WriteResult(keys.revision)
+        if failure := self.refusal(command):
+            return failure
+        try:
+            if isinstance(operation, (KeyOperation, Transaction, OptimisticCommit)):
+                return keys.namespaces.refusal(operation.namespace, namespaces_epoch) or self._evaluate(operation)
+            if isinstance(operation, LeaseOperation):
+                return keys.namespaces.refusal(operation.key_namespace(), namespaces_epoch) or operation.execute(keys)
+        except (InvalidRequest, LeaseExpired, Fenced) as refusal:
+            return Failure(refusal.reason, refusal.message)
+        match operation:
+            case DeleteMany() | Restore():
+                return keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.execute(keys)
+            case MaintenanceOperation():
+                if operation.term == self.term:
+                    operation.execute(keys)
+                return WriteResult(keys.revision, operation.term == self.term)
+            case OpenSession():
+                keys.work_bytes += self._sessions.opening_work_bytes()
+                session = self._sessions.open(
+                    operation.requester.user, index, position, session_number_min(keys.revision)
+                )
+                return SessionResult(keys.revision, session)
+            case CloseSession():
+                closed = self._sessions.close(operation.session, operation.requester.user)
+                return WriteResult(keys.revision, deleted=closed)
+            case SetNamespaces():
+                return WriteResult(keys.revision, operation.execute(keys.namespaces))
+            case SetCachedSlots():
+                self._ownership.cached_slots = operation.bitmap
+                self._ownership.delegation_ms = operation.delegation_ms if operation.bitmap else 0
+                return WriteResult(keys.revision)
+            case SplitOperation():
+                return self._execute_split(operation, index, position)
+            case _:
+                raise AssertionError(f"{type(operation).__name__} cannot be executed")
+
+    def refusal(self, command: Command) -> Failure | None:
+        """Returns a `Failure` if the command is invalid, or the shard does not serve its slot."""
+        operation = command.operation
+        try:
+            slot = operation.check(CEILINGS, internal=True)
+        except InvalidRequest as error:
+            return Failure(error.reason, error.message)
+        if slot == SHARD_WIDE:
+            is_served = self.is_open or isinstance(operation, (SplitOperation, CloseSession))
+            return None if is_served else self._not_open_failure()
+        if slot != command.slot:
+            accesses = operation.accesses()
+            return _misrouted_failure(accesses[0].lo, command.slot) if accesses else _KEYLESS_MISROUTED
+        return None if self._keys.owned[slot] else self._wrong_shard(slot)
+
+    def _evaluate(self, operation: KeyOperation | Transaction | OptimisticCommit) -> Result:
+        """Executes an operation with its writes buffered, and applies them if the namespace's quota allows it.
+
+        Returns the operation's result, or a `Failure` if the namespace is full.
+
+        Raises: `InvalidRequest`, `LeaseExpired` or `Fenced`, before anything is written.
+        """
+        state = WriteSet(self._keys, operation.namespace)
+        result = operation.evaluate(state)
+        if refusal := self._keys.over_quota(state.writes, operation.namespace, state.collections):
+            return refusal
+        result.revision = state.revision_after
+        state.commit()
+        if type(operation) is Transaction:
+            # It may return one value many times, and each copy has to be encoded.
+            self._keys.work_bytes += value_bytes(result)
+        return result
+
+    def _execute_split(self, operation: SplitOperation, index: Index, position: int) -> Result:
+        """Executes a command of a shard split, which is number `position` in the log entry `index`."""
+        phase = self._ownership.phase
+        result = operation.execute(self._ownership, self._keys, index, position)
+        if self._ownership.phase is not phase:
+            self._follow_phase()
+        return result
+
+    def _follow_phase(self) -> None:
+        """Lets the shard serve its slots if its phase is open, and none otherwise."""
+        self.is_open = self._ownership.phase is ShardPhase.OPEN
+        self._keys.is_filling = self._ownership.phase is ShardPhase.FILLING
+        self._keys.set_owned_slots(self._ownership.ranges if self.is_open else ())
+
+    def read(self, operation: Operation, slot: Slot, namespaces_epoch: int) -> Result:
+        """Checks and executes one read. Raises: `Corruption`, `UnsupportedVersion`."""
+        if isinstance(operation, KeyOperation):
+            key, namespace = operation.key, operation.namespace
+            if namespace != SYSTEM_NAMESPACE:
+                if slot_in(namespace, key) != slot:
+                    return _misrouted_failure(key, slot)
+                if not self._keys.owned[slot]:
+                    return self._wrong_shard(slot)
+            if len(key) > ASKED_KEY_BYTES_MAX or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
+                return _failed_check(operation)
+            if failure := self._keys.namespaces.refusal(namespace, namespaces_epoch):
+                return failure
+            if type(operation) is Get:
+                entry = self._keys.get(key, namespace)
+                if entry is not None and entry.root and not operation.any_type:
+                    return Failure(WrongType.reason, wrong_type_error(entry).message)
+                if self._keys.eviction_policies and entry is not None:
+                    self._keys.count_use(entry, namespace, in_log=False)
+                return GetResult(self._keys.revision, entry)
+            assert not operation.writes(), f"{type(operation).__name__} is not a read"
+            result = operation.evaluate(WriteSet(self._keys, namespace))
+            result.revision = self._keys.revision
+            return result
+        if not self.is_open:
+            return self._not_open_failure()
+        if type(operation) is CheckUnchanged:
+            if not self._keys.owned[slot]:
+                return self._wrong_shard(slot)
+            return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
+        if isinstance(operation, (PickKey, KeyspaceRead)):
+            return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
+        if isinstance(operation, LeaseOperation):
+            assert not operation.writes(), f"{type(operation).__name__} is not a read"
+            return self.execute(Command(operation, slot), Index(0), 0, namespaces_epoch)
+        assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
+        if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
+            return self._wrong_shard(slot)
+        if (
+            max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING + 1
+            or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED_NAMESPACE
+        ):
+            return _failed_check(operation)
+        return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or scan(
+            self._keys, operation, self._limits
+        )
+
+    def _wrong_shard(self, slot: Slot) -> Failure:
+        """Returns the `Failure` that tells the client that this shard does not own `slot`, and that nothing was
+        changed.
+        """
+        if not self.is_open:
+            return self._not_open_failure()
+        return Failure(
+            WrongShard.reason, f"shard {self._ownership.shard} does not own slot {slot}; nothing was changed"
+        )
+
+    def _not_open_failure(self) -> Failure:
+        """Returns the `Failure` for any request to a shard that a split is still filling, or has closed."""
+        if self._ownership.phase is ShardPhase.FILLING:
+            return Failure(
+                Unavailable.reason, f"shard {self._ownership.shard} is new, and does not serve yet; nothing was changed"
+            )
+        first = self._ownership.split
+        return Failure(
+            WrongShard.reason,
+            f"shard {self._ownership.shard} was split into shards {first} and {first + 1}; nothing was changed",
+        )
+
+
+_KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
+
+
+def _misrouted_failure(key: bytes, claimed: Slot) -> Failure:
+    """Returns the `Failure` for a request that was labelled with the slot `claimed`, although its `key` lies in
+    another slot.
+
+    That is a bug of the sender.
+    """
+    return Failure(
+        InvalidRequest.reason,
+        f"the key {describe_key(key)} was sent as of slot {claimed}, in which it does not lie: a defect of the sender",
+    )
+
+
+def _failed_check(operation: Operation) -> Failure:
+    """Returns the `Failure` for an operation that is already known to fail its own `check`."""
+    try:
+        operation.check(CEILINGS, internal=True)
+    except InvalidRequest as refusal:
+        return Failure(refusal.reason, refusal.message)
+    raise AssertionError(f"{type(operation).__name__} was refused, and the check finds nothing")

@@ -1,0 +1,124 @@
+"""Writes what a state machine has changed from memory to its store, in short steps.
+
+The stored records are a consistent state only right after a flush. Between flushes they mix old and new records, and
+only this process may use them.
+"""
+
+from dataclasses import dataclass
+
+from raftcache.ids import Index, Term
+from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.meta import (
+    STATE_KEY,
+    AppliedState,
+)
+from raftcache.statemachine.tables.sessions import SessionTable
+
+STORE_RECORDS = 24
+STORE_BYTES = 256 << 10
+"""The most bytes that one `store_some` writes.
+
+A small record takes 2 us, or 10 us if alone on its page; large ones take 1 us per KiB.
+"""
+STORE_PAGES = 6
+"""The most pages of the state hash that one `store_some` writes. Each takes 40 us."""
+STORE_SESSIONS = 16
+"""The most sessions that one `store_some` writes. A session takes 10 us for every 50 cached replies."""
+
+
+@dataclass(slots=True, frozen=True)
+class FlushedPosition:
+    """The log index, term and Raft configuration as of which the state machine last wrote its complete state to the
+    store.
+    """
+
+    index: Index
+    term: Term
+    configuration: bytes
+
+
+class WriteBack:
+    """Stores the memtable, and for a flush also the state hash and the sessions."""
+
+    def __init__(self, keys: KeyTable, records: Memtable, sessions: SessionTable, flushed: FlushedPosition) -> None:
+        self.flushed: FlushedPosition | None = flushed
+        """The position of the stored records, or None while they are no consistent state."""
+        self._keys = keys
+        self._records = records
+        self._sessions = sessions
+        self._flushing: tuple[FlushedPosition, AppliedState] | None = None
+        """The flush in progress: the position that it will reach, and the state record that it writes last."""
+
+    @property
+    def unstored_bytes(self) -> int:
+        """The approximate memory in bytes of the records that wait in the memtable."""
+        return self._records.bytes
+
+    @property
+    def unstored_removals(self) -> int:
+        """The number of tombstones in the active memtable. Scans have to skip each of them."""
+        return self._records.removed
+
+    @property
+    def removed_together(self) -> int:
+        """The most keys that were deleted from one range of a few dozen adjacent keys since the write buffer last began
+        to be stored.
+
+        It tells an emptied range, whose tombstones slow scans down, from scattered deletions.
+        """
+        return self._keys.fingerprints.removed_together
+
+    @property
+    def storing(self) -> bool:
+        """Whether buffered writes are being moved to the store, after `begin_storing` or `begin_flush`, so that
+        `store_some` has work to do.
+        """
+        return bool(self._records.frozen) or self._flushing is not None
+
+    def begin_storing(self) -> None:
+        """Freezes the memtable, so that later calls of `store_some` write it to the store.
+
+        This frees memory, but unlike `begin_flush` it does not produce a consistent stored state. `storing` must be
+        false.
+        """
+        self._freeze()
+        self._keys.hashes.delete_stored_pages(self._records.stored)
+
+    def begin_flush(self, position: FlushedPosition, state: AppliedState) -> None:
+        """Freezes the memtable, the hashes and the sessions, which are the state at `position`."""
+        self._freeze()
+        self._keys.hashes.begin_flush()
+        self._sessions.begin_flush(self._records.stored)
+        self._flushing = position, state
+
+    def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
+        """Writes the next few of the records that `begin_storing` or `begin_flush` has scheduled from memory to the
+        store, for about 0.5 ms.
+
+        The caller commits them. Returns the bytes of write buffer that this freed.
+        """
+        records = self._records
+        if records.frozen:
+            return records.write_back(records_max, bytes_max)
+        if self._flushing is not None:
+            stored = records.stored
+            if self._keys.hashes.flush_some(stored, STORE_PAGES) and self._sessions.flush_some(STORE_SESSIONS):
+                self.flushed, state = self._flushing
+                self._flushing = None
+                state.session_hash = self._sessions.flushed_hash()
+                state.store(stored)
+        return 0
+
+    def finish(self) -> None:
+        """Stores all that is frozen, in one blocking call."""
+        while self.storing:
+            self.store_some()
+
+    def _freeze(self) -> None:
+        """Freezes the memtable, and deletes the stored `AppliedState`, so that a half-written store cannot be loaded."""
+        assert not self.storing, "earlier records are not stored yet"
+        self._records.stored.delete(STATE_KEY)
+        self._keys.fingerprints.forget_removals()
+        self.flushed = None
+        self._records.freeze()
