@@ -23,8 +23,8 @@ Rules of this package:
 - Results go to standard output; progress, notes and errors go to standard error. The exit code tells a script what it
   can do next.
 - A command decides nothing that a node decides. It translates arguments into requests, waits, and prints the response.
-- A heavy dependency (gRPC, the server, cryptography) is imported inside the command that needs it, so that other
-  commands start fast.
+- Imports stand at the top, because a command's module is loaded only when it runs. A function imports only what the
+  `cli` extra lacks, such as the server, and what would slow the start of `--help`, `version`, `get` or `serve`.
 """
 
 import atexit

@@ -11,19 +11,21 @@ import os
 import re
 import socket
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.admin.v1 import auth_pb2
+from raftcache.auth.hashing import new_token
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import TIMEOUT, connection_options, duration, parse_seconds
 from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, table, write_json
 from raftcache.cli.toolkit.profiles import Profile, Profiles, load_profiles, profiles_path, save_profiles
 from raftcache.cli.toolkit.target import Target, find_target, has_terminal, saved_credentials, with_typed_password
+from raftcache.client.model.credentials import Secret
+from raftcache.client.model.options import Tls
 from raftcache.errors import RaftCacheError, Unauthenticated
-
-if TYPE_CHECKING:
-    from raftcache.client.model.credentials import Secret
 
 DEFAULT_PROFILE = "default"
 """The name of the first profile, unless the user chooses one."""
@@ -107,10 +109,6 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
 
     Raises: `Unauthenticated`, `CliError`.
     """
-    from raftcache.admin.v1 import auth_pb2
-    from raftcache.auth.hashing import new_token
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     paths = {} if target.tls is None else asdict(target.tls)
     files = {name: os.path.abspath(os.path.expanduser(path)) for name, path in paths.items() if path}
     credentials = target.credentials
@@ -145,7 +143,7 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
     return replace(profile, token=_text_of(credentials.token or credentials.password), expires_ms=me.token.expires_ms)
 
 
-def _text_of(secret: "Secret") -> str:
+def _text_of(secret: Secret) -> str:
     """Returns a password or token as a string. If `secret` is a function, such as one that reads a file, it is called.
     Bytes that are not UTF-8 are decoded with the error handler "surrogateescape", so that none is lost.
     """
@@ -159,10 +157,6 @@ def _revoke(profile: Profile, timeout: float) -> CliError | None:
     """
     if not profile.token_id:
         return None
-    from raftcache.admin.v1 import auth_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.client.model.options import Tls
-
     tls = None if profile.tls is None else Tls(**profile.tls)
     credentials = saved_credentials(profile)
     target = Target(tuple(profile.endpoints), "the profile", timeout, tls, "", credentials, profile.allow_plaintext)

@@ -2,34 +2,28 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.admin.v1 import auth_pb2
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, Document, note, write_json
 
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import auth_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
 
 @contextmanager
-def _connect(target: Target, *, writes: bool) -> Iterator["AdminClient"]:
+def _connect(target: Target, *, writes: bool) -> Iterator[AdminClient]:
     """Yields an admin client of `target`, and turns its errors into exit codes. `writes` says whether the block may
     change something.
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=writes), AdminClient(target) as admin:
         yield admin
 
 
 def _method_of(request: Any) -> tuple[str, Any]:
     """Returns the name of the method of `AuthService` that takes `request`, and the type of its response."""
-    from raftcache.admin.v1 import auth_pb2
-
     name = request.DESCRIPTOR.name.removesuffix("Request")
     return name, getattr(auth_pb2, f"{name}Response")
 
@@ -58,8 +52,6 @@ def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
 
 def send_change(target: Target, request: Any) -> Any:
     """Returns the response to a request of `AuthService` that changes something. Raises: `CliError`."""
-    from raftcache.admin.v1 import auth_pb2
-
     name, response = _method_of(request)
     with _connect(target, writes=True) as admin:
         if len(target.endpoints) > 1:
@@ -69,7 +61,7 @@ def send_change(target: Target, request: Any) -> Any:
         return admin.change(name, request, response)
 
 
-def print_change(change: "auth_pb2.AuthChange", output: str, *, secret: str = "", more: Document | None = None) -> None:
+def print_change(change: auth_pb2.AuthChange, output: str, *, secret: str = "", more: Document | None = None) -> None:
     """Prints the outcome of a change of access control in the format `output`, with its warnings.
 
     As text, a new password or token in `secret` is all that goes to standard output. As JSON, `secret` is ignored and

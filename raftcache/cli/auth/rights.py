@@ -2,15 +2,13 @@
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.admin.v1 import auth_pb2
 from raftcache.cli.toolkit.options import base64_bytes
 from raftcache.cli.toolkit.output import Document, bytes_document, printable, table
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import auth_pb2
 
 
 def _key_prefix(text: str) -> bytes:
@@ -60,8 +58,6 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
     )
     @functools.wraps(function)
     def run(**options: Any) -> None:
-        from raftcache.admin.v1 import auth_pb2
-
         rights = auth_pb2.Rights(privileges=["scripts"] * options.pop("scripts") + list(options.pop("privilege")))
         _add_key_grants(
             rights,
@@ -79,7 +75,7 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def _add_key_grants(
-    rights: "auth_pb2.Rights", *, accesses: list[str], namespaces: list[str], prefixes: list[bytes]
+    rights: auth_pb2.Rights, *, accesses: list[str], namespaces: list[str], prefixes: list[bytes]
 ) -> None:
     """Adds a grant to `rights` for each combination of access, namespace and prefix. Without prefixes they cover all
     keys. Raises: `UsageError` if the options are incomplete.
@@ -96,7 +92,7 @@ def _add_key_grants(
                 rights.keys.add(access=access, namespace=namespace, prefix=prefix)
 
 
-def rights_rows(rights: "auth_pb2.Rights") -> list[tuple[str, str, str]]:
+def rights_rows(rights: auth_pb2.Rights) -> list[tuple[str, str, str]]:
     """Returns rights as table rows of what is allowed, where, and on which prefix. Grants that differ only in their
     access share a row.
     """
@@ -116,13 +112,13 @@ def _prefix_cell(prefix: bytes) -> str:
     return printable(prefix) if prefix else "(all)"
 
 
-def rights_text(rights: "auth_pb2.Rights") -> str:
+def rights_text(rights: auth_pb2.Rights) -> str:
     """Returns rights as a table, or a phrase if there are none."""
     rows = rights_rows(rights)
     return table(("MAY", "IN", "PREFIX"), rows) if rows else "no rights"
 
 
-def rights_document(rights: "auth_pb2.Rights") -> Document:
+def rights_document(rights: auth_pb2.Rights) -> Document:
     """Returns rights as a JSON document."""
     return {
         "keys": [

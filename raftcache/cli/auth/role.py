@@ -1,19 +1,18 @@
 """`raftcache role`: manages roles, which are named sets of rights."""
 
 import re
-from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.admin.v1 import auth_pb2
+from raftcache.admin.v1.auth_pb2 import Rights, Role
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_options, rights_rows, rights_text
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
 from raftcache.errors import RaftCacheError
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1.auth_pb2 import Rights, Role
 
 
 @click.group()
@@ -34,7 +33,7 @@ def role() -> None:
 @rights_options
 @target_options
 @output_option
-def create(name: str, rights: "Rights", target: Target, output: str) -> None:
+def create(name: str, rights: Rights, target: Target, output: str) -> None:
     """Create a role.
 
     Options for namespaces, prefixes and channels may be repeated. The command may be repeated with the same options.
@@ -44,8 +43,6 @@ def create(name: str, rights: "Rights", target: Target, output: str) -> None:
     raftcache role create shop --read --write --db 0 --prefix shop: --channels shop: --scripts
     raftcache role create team-a --admin --namespace 'team-a*'
     """
-    from raftcache.admin.v1 import auth_pb2
-
     change = send_change(target, auth_pb2.CreateRoleRequest(name=name, rights=rights)).change
     change.warnings.extend(_warnings_of_missing_namespaces(target, rights))
     print_change(change, output)
@@ -56,15 +53,13 @@ def create(name: str, rights: "Rights", target: Target, output: str) -> None:
 @rights_options
 @target_options
 @output_option
-def grant(name: str, rights: "Rights", target: Target, output: str) -> None:
+def grant(name: str, rights: Rights, target: Target, output: str) -> None:
     """Add rights to a role.
 
     \b
     raftcache role grant shop --read --db 0 --prefix prices:
     raftcache role grant shop --scripts
     """
-    from raftcache.admin.v1 import auth_pb2
-
     _require_some(rights)
     change = send_change(target, auth_pb2.ChangeRoleRequest(name=name, grant=rights)).change
     change.warnings.extend(_warnings_of_missing_namespaces(target, rights))
@@ -76,7 +71,7 @@ def grant(name: str, rights: "Rights", target: Target, output: str) -> None:
 @rights_options
 @target_options
 @output_option
-def revoke(name: str, rights: "Rights", target: Target, output: str) -> None:
+def revoke(name: str, rights: Rights, target: Target, output: str) -> None:
     """Take rights from a role.
 
     Name each right as it was granted, with the same namespace and prefix. Open connections lose it too.
@@ -84,8 +79,6 @@ def revoke(name: str, rights: "Rights", target: Target, output: str) -> None:
     \b
     raftcache role revoke shop --write --db 0 --prefix shop:
     """
-    from raftcache.admin.v1 import auth_pb2
-
     _require_some(rights)
     print_change(send_change(target, auth_pb2.ChangeRoleRequest(name=name, revoke=rights)).change, output)
 
@@ -100,8 +93,6 @@ def delete(name: str, target: Target, output: str) -> None:
     \b
     raftcache role delete shop
     """
-    from raftcache.admin.v1 import auth_pb2
-
     print_change(send_change(target, auth_pb2.DeleteRoleRequest(name=name)).change, output)
 
 
@@ -115,8 +106,6 @@ def list_(target: Target, output: str) -> None:
     raftcache role list
     raftcache role list -o json | jq -r '.roles[] | select(.builtin | not) | .name'
     """
-    from raftcache.admin.v1 import auth_pb2
-
     roles = fetch_all(target, auth_pb2.ListRolesRequest(), "roles")
     if output == JSON:
         write_json("roles", {"roles": [_role_document(each) for each in roles]})
@@ -135,8 +124,6 @@ def show(name: str, target: Target, output: str) -> None:
     \b
     raftcache role show operator
     """
-    from raftcache.admin.v1 import auth_pb2
-
     if not name:
         raise click.UsageError("the name is empty")
     (found,) = fetch_all(target, auth_pb2.ListRolesRequest(name=name), "roles")
@@ -146,18 +133,16 @@ def show(name: str, target: Target, output: str) -> None:
         click.echo(f"role {found.name}{' (built in)' * found.builtin}\n\n{rights_text(found.rights)}")
 
 
-def _require_some(rights: "Rights") -> None:
+def _require_some(rights: Rights) -> None:
     """Raises `UsageError` if the options name no right."""
     if not rights.ListFields():
         raise click.UsageError("name a right, as in --read --namespace default, --channels PREFIX or --scripts")
 
 
-def _warnings_of_missing_namespaces(target: Target, rights: "Rights") -> list[str]:
+def _warnings_of_missing_namespaces(target: Target, rights: Rights) -> list[str]:
     """Returns a warning for each namespace that `rights` names and the cluster lacks, or none if the cluster cannot
     say. Patterns get no warning, nor do Redis databases, which are created by their first write.
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     names = {each.namespace for each in rights.keys if not re.fullmatch(r"default|redis-\d+|.*\*", each.namespace)}
     if not names:
         return []
@@ -173,6 +158,6 @@ def _warnings_of_missing_namespaces(target: Target, rights: "Rights") -> list[st
     ]
 
 
-def _role_document(found: "Role") -> Document:
+def _role_document(found: Role) -> Document:
     """Returns a role and its rights as a JSON document."""
     return {"name": found.name, "builtin": found.builtin, **rights_document(found.rights)}

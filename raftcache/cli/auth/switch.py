@@ -1,18 +1,15 @@
 """`raftcache auth`: switches access control on and off, and shows its state and the caller's rights."""
 
-from typing import TYPE_CHECKING
-
 import click
 
+from raftcache.admin.v1 import auth_pb2
+from raftcache.admin.v1.auth_pb2 import NodeAuthStatus
 from raftcache.cli.auth.calls import fetch, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, plural, table, write_json
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1.auth_pb2 import NodeAuthStatus
 
 
 @click.group()
@@ -42,8 +39,6 @@ def enable(force: bool, target: Target, output: str) -> None:
     \b
     raftcache auth enable --user ada
     """
-    from raftcache.admin.v1 import auth_pb2
-
     change = send_change(target, auth_pb2.EnableAuthRequest(force=force)).change
     print_change(change, output)
     if change.lagging_nodes:
@@ -65,8 +60,6 @@ def disable(target: Target, output: str) -> None:
     \b
     raftcache auth disable --user ada
     """
-    from raftcache.admin.v1 import auth_pb2
-
     print_change(send_change(target, auth_pb2.DisableAuthRequest()).change, output)
 
 
@@ -83,8 +76,6 @@ def status(target: Target, output: str) -> None:
     raftcache auth status
     raftcache auth status -o json | jq -e '[.nodes[].enabled] | all'
     """
-    from raftcache.admin.v1 import auth_pb2
-
     found = fetch(target, auth_pb2.GetAuthStatusRequest())
     nodes = sorted(found.nodes, key=lambda node: node.name)
     if output == JSON:
@@ -99,7 +90,7 @@ def status(target: Target, output: str) -> None:
     click.echo(table(("NODE", "ACCESS CONTROL", "TABLE", "NOTE"), [_node_row(node) for node in nodes]))
 
 
-def _node_row(node: "NodeAuthStatus") -> tuple[str, str, str, str]:
+def _node_row(node: NodeAuthStatus) -> tuple[str, str, str, str]:
     """Returns the line of one node in the table of `raftcache auth status`."""
     if not node.alive:
         return node.name, "-", "-", "does not respond"
@@ -109,7 +100,7 @@ def _node_row(node: "NodeAuthStatus") -> tuple[str, str, str, str]:
     return node.name, "on" if node.enabled else "off", node.table, "; ".join(notes)
 
 
-def _node_document(node: "NodeAuthStatus") -> Document:
+def _node_document(node: NodeAuthStatus) -> Document:
     """Returns the state of access control on one node as a JSON document, with null for what is unknown."""
     facts = {name: getattr(node, name) for name in ("enabled", "required", "table", "plain_peer_port")}
     facts["epoch"] = str(node.epoch)
@@ -128,8 +119,6 @@ def whoami(target: Target, output: str) -> None:
     raftcache auth whoami
     raftcache auth whoami --token-file web.token
     """
-    from raftcache.admin.v1 import auth_pb2
-
     me = fetch(target, auth_pb2.WhoAmIRequest())
     if output == JSON:
         document = {

@@ -1,16 +1,14 @@
 """`raftcache token`: manages API tokens, which sign in as a user until they expire."""
 
-from typing import TYPE_CHECKING
-
 import click
 
+from raftcache.admin.v1 import auth_pb2
+from raftcache.admin.v1.auth_pb2 import Token
+from raftcache.auth.hashing import new_token, token_id_of
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
 from raftcache.cli.toolkit.new_password import require_private_connection
 from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
 from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, table, write_json
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1.auth_pb2 import Token
 
 
 @click.group()
@@ -49,9 +47,6 @@ def create(user: str, expires: int | None, description: str, target: Target, out
     raftcache token create web --description 'shop on web-1' > web.token
     raftcache token create prometheus --expires 365d -o json | jq -r .token
     """
-    from raftcache.admin.v1 import auth_pb2
-    from raftcache.auth.hashing import new_token
-
     require_private_connection(target)
     # The token is drawn here, so that a call that is sent twice creates one.
     request = auth_pb2.CreateTokenRequest(
@@ -77,9 +72,6 @@ def revoke(token_id: str, target: Target, output: str) -> None:
     \b
     raftcache token revoke 3f9a1c0b77de
     """
-    from raftcache.admin.v1 import auth_pb2
-    from raftcache.auth.hashing import token_id_of
-
     request = auth_pb2.RevokeTokenRequest(id=token_id_of(token_id.encode()) or token_id)
     print_change(send_change(target, request).change, output)
 
@@ -95,8 +87,6 @@ def list_(user: str, target: Target, output: str) -> None:
     raftcache token list
     raftcache token list web -o json | jq -r '.tokens[].expires'
     """
-    from raftcache.admin.v1 import auth_pb2
-
     tokens = fetch_all(target, auth_pb2.ListTokensRequest(user=user), "tokens")
     if output == JSON:
         write_json("tokens", {"tokens": [token_document(each) for each in tokens]})
@@ -104,7 +94,7 @@ def list_(user: str, target: Target, output: str) -> None:
         click.echo(tokens_text(tokens))
 
 
-def tokens_text(tokens: "list[Token]") -> str:
+def tokens_text(tokens: list[Token]) -> str:
     """Returns a table with one line for each token, by user and time of expiry."""
     rows = [
         (each.id, each.user, format_timestamp(each.created_ms), format_timestamp(each.expires_ms), each.description)
@@ -113,7 +103,7 @@ def tokens_text(tokens: "list[Token]") -> str:
     return table(("TOKEN", "USER", "CREATED", "EXPIRES", "DESCRIPTION"), rows)
 
 
-def token_document(found: "Token") -> Document:
+def token_document(found: Token) -> Document:
     """Returns what is known of a token as a JSON document."""
     return {
         "id": found.id,

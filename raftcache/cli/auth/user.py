@@ -1,10 +1,12 @@
 """`raftcache user`: manages users, their roles and their passwords."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.admin.v1 import auth_pb2
+from raftcache.admin.v1.auth_pb2 import User
 from raftcache.cli.auth.calls import fetch, fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document, tokens_text
@@ -17,9 +19,6 @@ from raftcache.cli.toolkit.new_password import (
 )
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1.auth_pb2 import User
 
 
 @click.group()
@@ -65,8 +64,6 @@ def add(
     raftcache user add prometheus --role monitor --no-password
     raftcache user add billing --role readwrite --certificate billing.example.com
     """
-    from raftcache.admin.v1 import auth_pb2
-
     if no_password and password_source.is_given:
         raise click.UsageError("--no-password contradicts the option that names a password")
     request = auth_pb2.AddUserRequest(name=name, roles=roles, certificate_name=certificate)
@@ -105,8 +102,6 @@ def password(
     raftcache user password web --add --generate-password > web.password.new
     raftcache user password web --remove-old
     """
-    from raftcache.admin.v1 import auth_pb2
-
     removes = remove_old or remove_all
     if add_new + remove_old + remove_all > 1 or (removes and password_source.is_given):
         raise click.UsageError("--remove-old and --remove-all go with no other change of the passwords")
@@ -150,8 +145,6 @@ def grant(name: str, roles: tuple[str, ...], certificate: str | None, target: Ta
     raftcache user grant web shop readonly
     raftcache user grant web --certificate web.example.com
     """
-    from raftcache.admin.v1 import auth_pb2
-
     if certificate == "" or not (roles or certificate):
         raise click.UsageError("name a role, or --certificate NAME")
     request = auth_pb2.ChangeUserRequest(name=name, grant_roles=roles, certificate_name=certificate)
@@ -172,8 +165,6 @@ def revoke(name: str, roles: tuple[str, ...], certificate: bool, target: Target,
     \b
     raftcache user revoke web readonly
     """
-    from raftcache.admin.v1 import auth_pb2
-
     if not (roles or certificate):
         raise click.UsageError("name a role, or --certificate")
     request = auth_pb2.ChangeUserRequest(name=name, revoke_roles=roles, certificate_name="" if certificate else None)
@@ -192,8 +183,6 @@ def delete(name: str, target: Target, output: str) -> None:
     \b
     raftcache user delete web
     """
-    from raftcache.admin.v1 import auth_pb2
-
     print_change(send_change(target, auth_pb2.DeleteUserRequest(name=name)).change, output)
 
 
@@ -207,8 +196,6 @@ def list_(target: Target, output: str) -> None:
     raftcache user list
     raftcache user list -o json | jq -r '.users[] | select(.passwords == 2) | .name'
     """
-    from raftcache.admin.v1 import auth_pb2
-
     users = fetch_all(target, auth_pb2.ListUsersRequest(), "users")
     if output == JSON:
         write_json("users", {"users": [_user_document(each) for each in users]})
@@ -226,8 +213,6 @@ def show(name: str, target: Target, output: str) -> None:
     \b
     raftcache user show web
     """
-    from raftcache.admin.v1 import auth_pb2
-
     if not name:
         raise click.UsageError("the name is empty")
     (found,) = fetch_all(target, auth_pb2.ListUsersRequest(name=name), "users")
@@ -245,13 +230,13 @@ def show(name: str, target: Target, output: str) -> None:
         click.echo("\n\n".join([_users_text([found]), rights_text(rights), *([tokens_text(tokens)] if tokens else [])]))
 
 
-def _users_text(users: "list[User]") -> str:
+def _users_text(users: list[User]) -> str:
     """Returns a table with one line for each user."""
     rows = [(each.name, ",".join(each.roles) or "-", each.passwords, each.certificate_name or "-") for each in users]
     return table(("USER", "ROLES", "PASSWORDS", "CERTIFICATE"), rows)
 
 
-def _user_document(found: "User") -> Document:
+def _user_document(found: User) -> Document:
     """Returns a user as a JSON document."""
     return {
         "name": found.name,

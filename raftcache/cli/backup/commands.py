@@ -8,10 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.catalog.backup_status import INTERVAL_MS_MIN
+from raftcache.catalog.settings import YEAR_MS
 from raftcache.cli.toolkit.exits import CliError, ExitCode, interrupt_on_termination
 from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 from raftcache.clock import SystemClock
+from raftcache.config.quantities import format_duration
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.net.addresses import hide_passwords
 
@@ -54,9 +57,6 @@ def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
 
 def _interval_ms(text: str) -> int:
     """Parses the time between two backups, such as `6h`, into milliseconds. Raises: `BadParameter`."""
-    from raftcache.catalog.backup_status import INTERVAL_MS_MIN
-    from raftcache.catalog.settings import YEAR_MS
-
     interval_ms = round(parse_seconds(text) * 1000)
     if not INTERVAL_MS_MIN <= interval_ms <= YEAR_MS:
         raise click.BadParameter(f"{text!r} is not an interval; write 30m, 24h or 7d (1s to 365d)")
@@ -201,7 +201,6 @@ def expect(interval: int, target: Target, output: str) -> None:
     raftcache backup expect never
     """
     from raftcache.cli.backup.save import report_interval
-    from raftcache.config.quantities import format_duration
 
     report_interval(target, interval)
     if output == JSON:

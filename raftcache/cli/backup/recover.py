@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.catalog.settings import settings_as_text
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import confirm, yes_option
 from raftcache.cli.toolkit.output import (
@@ -211,7 +212,6 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
 
 def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], auth: "AuthTable", location: str) -> str:
     """Writes the recovered shards and the users `auth` as a backup into `location`, and returns the backup's name."""
-    from raftcache.catalog.settings import settings_as_text
     from raftcache.storage.backup.archive import BackupArchive
 
     now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.metadata.settings)

@@ -2,11 +2,13 @@
 
 import difflib
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import output_width, red, terminal_size, visible_length, wrap, yellow
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
@@ -14,9 +16,6 @@ from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note,
 from raftcache.clock import SystemClock
 from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX
 from raftcache.telemetry.journal import JOURNALED_EVENTS
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
 
 FOLLOW_SECONDS = 1.0
 LATE_MS = 60_000
@@ -77,8 +76,6 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
     raftcache events --shard 3 --event leader_elected
     raftcache events --follow -o json | jq '.events[]'
     """
-    from raftcache.admin.v1 import admin_pb2
-
     request = admin_pb2.ListEventsRequest(**conditions)
     found = _list_events(target, request)
     if found.silent_nodes:
@@ -91,7 +88,7 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
 
 
 def _follow(
-    target: Target, request: "admin_pb2.ListEventsRequest", shown: "list[admin_pb2.ClusterEvent]", output: str
+    target: Target, request: admin_pb2.ListEventsRequest, shown: list[admin_pb2.ClusterEvent], output: str
 ) -> None:
     """Polls for events and prints the new ones until it is interrupted. `shown` holds those that are already
     printed.
@@ -116,16 +113,13 @@ def _follow(
             _print_events(list(new.values()), list(found.silent_nodes), output)
 
 
-def _list_events(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.ListEventsResponse":
+def _list_events(target: Target, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
     """Asks a node for the recorded cluster events that match `request`. Raises: `CliError`."""
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.query("ListEvents", request, admin_pb2.ListEventsResponse)
 
 
-def _print_events(found: "list[admin_pb2.ClusterEvent]", silent: list[str], output: str) -> None:
+def _print_events(found: list[admin_pb2.ClusterEvent], silent: list[str], output: str) -> None:
     """Prints cluster events, one on each line or as one JSON document. Only the JSON lists `silent`, the nodes that did
     not respond.
     """
@@ -136,7 +130,7 @@ def _print_events(found: "list[admin_pb2.ClusterEvent]", silent: list[str], outp
             click.echo(event_text(event, fit=terminal_size() is not None))
 
 
-def event_text(event: "admin_pb2.ClusterEvent", *, fit: bool = False) -> str:
+def event_text(event: admin_pb2.ClusterEvent, *, fit: bool = False) -> str:
     """Formats an event as one styled line: time, level, node, name and fields, with the reason last. With `fit`, what
     is too long for the terminal continues on indented lines.
     """
@@ -159,7 +153,7 @@ def event_text(event: "admin_pb2.ClusterEvent", *, fit: bool = False) -> str:
     return f"{head}\n{wrap(rest, prefix='    ')}"
 
 
-def event_document(event: "admin_pb2.ClusterEvent") -> Document:
+def event_document(event: admin_pb2.ClusterEvent) -> Document:
     """Returns an event as a JSON document."""
     return {
         "id": event.id,

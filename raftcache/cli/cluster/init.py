@@ -3,22 +3,22 @@
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.admin.v1 import admin_pb2, auth_pb2
+from raftcache.auth.roles import check_name
+from raftcache.catalog.settings import parse_replica_count
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
+from raftcache.client.model.credentials import Credentials
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.ids import SHARDS_MAX
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
 
 INIT_SECONDS = 60.0
 """The base of the default timeout of `init`: time for the nodes to respond and for the shards to elect leaders."""
@@ -82,10 +82,6 @@ def init(
     A shard's replicas are spread over zones and racks, and never share a host. Three survive one failure,
     and five survive two; `raftcache cluster set replicas` changes their number later.
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.catalog.settings import parse_replica_count
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     wanted = [part.strip() for part in (*addresses, *(peers or "").split(",")) if part.strip()]
     if not wanted:
         raise click.UsageError("name the peer addresses of all first nodes with --peers, as in --peers n1:7401,n2:7401")
@@ -129,14 +125,11 @@ def init(
 
 
 def _with_first_admin(
-    target: Target, request: "admin_pb2.InitRequest", name: str | None, password_source: PasswordSource
+    target: Target, request: admin_pb2.InitRequest, name: str | None, password_source: PasswordSource
 ) -> Target:
     """Writes the first administrator `name` and its password, read from `password_source`, into `request`, and returns
     `target` with these credentials. Without a name it returns `target` itself.
     """
-    from raftcache.auth.roles import check_name
-    from raftcache.client.model.credentials import Credentials
-
     if name is None:
         if password_source.is_given:
             raise click.UsageError("a new password needs --admin NAME")
@@ -149,9 +142,6 @@ def _with_first_admin(
 
 def _signs_in(target: Target) -> bool:
     """Returns whether the node at `target` accepts the credentials in `target`."""
-    from raftcache.admin.v1 import auth_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     # A node without a cluster cannot check a password, and reports that it is unavailable.
     with suppress(Unauthenticated, Unavailable, CliError), AdminClient(target) as admin:
         admin.read("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
@@ -159,14 +149,10 @@ def _signs_in(target: Target) -> bool:
     return False
 
 
-def _create_or_find(
-    target: Target, request: "admin_pb2.InitRequest"
-) -> tuple[int, "admin_pb2.GetClusterResponse | None"]:
+def _create_or_find(target: Target, request: admin_pb2.InitRequest) -> tuple[int, admin_pb2.GetClusterResponse | None]:
     """Creates the cluster, or finishes creating it, and returns its id and None. If it exists already, returns its id
     and its status.
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with AdminClient(target) as admin:
         existing = admin.retry_during_startup(lambda: _existing_cluster(admin, list(request.peer_addresses)))
         if existing is None:
@@ -178,7 +164,7 @@ def _create_or_find(
         return existing.cluster, existing
 
 
-def _report_existing(cluster: "admin_pb2.GetClusterResponse", request: "admin_pb2.InitRequest", output: str) -> None:
+def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.InitRequest, output: str) -> None:
     """Prints that the nodes form `cluster` already, with notes on how it differs from `request`.
 
     Raises: `CliError` if an administrator was requested and the cluster is open to everybody.
@@ -202,7 +188,7 @@ def _report_existing(cluster: "admin_pb2.GetClusterResponse", request: "admin_pb
         click.echo(f"these nodes already form cluster {cluster.cluster}; nothing was changed")
 
 
-def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:
+def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
     """Sends `Init` and returns the new cluster's id. It retries if the outcome is unknown; the node then continues with
     the same plan.
     """
@@ -217,7 +203,7 @@ def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> i
             attempts += 1
 
 
-def _may_be_unfinished(cluster: "admin_pb2.GetClusterResponse") -> bool:
+def _may_be_unfinished(cluster: admin_pb2.GetClusterResponse) -> bool:
     """Returns whether an earlier `init` may have stopped halfway: some host has both a node that responds and one that
     does not.
 
@@ -227,7 +213,7 @@ def _may_be_unfinished(cluster: "admin_pb2.GetClusterResponse") -> bool:
     return any(node.host in answering for node in cluster.nodes if not node.alive)
 
 
-def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
+def _size_text(cluster: admin_pb2.GetClusterResponse | None) -> str:
     """Returns a phrase such as " of 3 nodes and 8 shards", or an empty string if the cluster's status is unknown."""
     if cluster is None:
         return ""
@@ -235,7 +221,7 @@ def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
     return f" of {plural(nodes, 'node')} and {plural(shards, 'shard')}"
 
 
-def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None":
+def _await_leaders(admin: AdminClient) -> admin_pb2.GetClusterResponse | None:
     """Waits a few seconds for every shard to have a leader, so that a first `status` shows no problems. Returns the
     last status, or None if no node responded.
     """
@@ -253,7 +239,7 @@ def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None
     return cluster
 
 
-def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
+def _warn_of_few_hosts(cluster: admin_pb2.GetClusterResponse) -> None:
     """Prints a warning if several nodes run on fewer than three hosts, because the cluster then tolerates no
     failure. Otherwise it prints one if there are too few hosts or zones for a replica count that the operator chose.
     """
@@ -269,7 +255,7 @@ def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
                 note(f"{finding.text}; the shards grow when enough nodes have joined")
 
 
-def _existing_cluster(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterResponse | None":
+def _existing_cluster(admin: AdminClient, wanted: list[str]) -> admin_pb2.GetClusterResponse | None:
     """Returns the status of the cluster that already has all `wanted` peer addresses, or None if the node belongs to no
     cluster. Raises: `CliError` if it belongs to a different one.
     """

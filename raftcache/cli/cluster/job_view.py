@@ -1,6 +1,5 @@
 """Looks up jobs, formats them as tables and as JSON, and waits for them to end."""
 
-import shutil
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -9,7 +8,7 @@ from datetime import UTC, datetime
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.terminal import fitted_table
+from raftcache.cli.terminal import fitted_table, terminal_size
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
@@ -159,5 +158,6 @@ def _poll_job(target: Target, job_id: int) -> admin_pb2.Job:
 
 def _redraw(line: str) -> None:
     """Overwrites the terminal's current line with `line`."""
-    width = shutil.get_terminal_size().columns - 1
+    size = terminal_size()
+    width = (size.columns if size else 80) - 1
     click.echo(f"\r{line[:width]:<{width}}\r", err=True, nl=False)

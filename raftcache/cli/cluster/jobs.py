@@ -8,6 +8,9 @@ from typing import Any
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.job_view import find_job, job_document, job_text, jobs_text, wait_for_job
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, Document, output_option, write_json
@@ -43,8 +46,6 @@ class JobOptions:
 
         Raises: `CliError` if a job fails or the wait times out.
         """
-        from raftcache.cli.cluster.job_view import wait_for_job
-
         if self.output != JSON:
             click.echo(description)
         submitted = [job_id for job_id in job_ids if job_id]
@@ -126,9 +127,6 @@ def history(target: Target, output: str) -> None:
 
 def _list(target: Target, output: str, *, ended: bool) -> None:
     """Prints the cluster's open jobs, or with `ended` those that have ended."""
-    from raftcache.cli.cluster.job_view import job_document, jobs_text
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         listed = admin.jobs(ended=ended)
     if output == JSON:
@@ -151,9 +149,6 @@ def show(name: str, wait: bool, target: Target, output: str) -> None:
     raftcache jobs show 12
     raftcache jobs show 12 --wait --timeout 10m
     """
-    from raftcache.cli.cluster.job_view import find_job, job_document, job_text, wait_for_job
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = find_job(admin, name, steps=not wait)
     job = wait_for_job(with_wait_timeout(target), found.job.id) if wait else found.job
@@ -180,10 +175,6 @@ def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) ->
     \b
     raftcache jobs cancel 12 --wait
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster.job_view import find_job, job_document, wait_for_job
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
         job = admin.cancel_job(admin_pb2.CancelJobRequest(id=find_job(admin, name).job.id, dry_run=dry_run))
     if wait and not dry_run:

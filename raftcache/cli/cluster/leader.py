@@ -2,6 +2,9 @@
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.status_view import find_node, find_shard
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
@@ -26,10 +29,6 @@ def transfer(shard: int, to: str | None, target: Target, output: str) -> None:
     raftcache leader transfer 3
     raftcache leader transfer 3 --to n2
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster.status_view import find_node, find_shard
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=True), AdminClient(target) as admin:
         cluster = admin.cluster()
         find_shard(cluster, shard)

@@ -5,20 +5,20 @@ default TTL.
 import functools
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import losses
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, format_bytes, note, output_option, table, write_json
 from raftcache.client.model.arguments import INT64_MAX
+from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
 
 NONE = "none"
 HIDDEN = "hidden"
@@ -77,8 +77,6 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     def run(
         max_bytes: int | None, max_keys: int | None, evict: str | None, default_ttl: int | None, **options: Any
     ) -> None:
-        from raftcache.admin.v1 import admin_pb2
-
         settings = admin_pb2.NamespaceSettings(bytes_max=max_bytes, keys_max=max_keys, default_ttl_ms=default_ttl)
         if evict is not None:
             settings.eviction = admin_pb2.Eviction.Value(f"EVICTION_{evict.upper()}")
@@ -97,9 +95,7 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
 @_settings_options
 @target_options
 @output_option
-def create(
-    name: str, pinned: bool | None, settings: "admin_pb2.NamespaceSettings", target: Target, output: str
-) -> None:
+def create(name: str, pinned: bool | None, settings: admin_pb2.NamespaceSettings, target: Target, output: str) -> None:
     """Create a namespace.
 
     Without options it has no limits, no eviction and no default TTL. It is sharded, unless it is a Redis database (redis-0 to
@@ -110,8 +106,6 @@ def create(
     raftcache namespace create sessions --max-bytes 4GiB --evict s3fifo --default-ttl 1h
     raftcache namespace create redis-1 --sharded
     """
-    from raftcache.admin.v1 import admin_pb2
-
     if pinned is not None:
         settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     _change(name, target, output, lambda admin: admin.create_namespace(name, settings))
@@ -123,7 +117,7 @@ def create(
 @yes_option
 @target_options
 @output_option
-def set_(name: str, settings: "admin_pb2.NamespaceSettings", yes: bool, target: Target, output: str) -> None:
+def set_(name: str, settings: admin_pb2.NamespaceSettings, yes: bool, target: Target, output: str) -> None:
     """Change settings of a namespace.
 
     Settings that are not given stay as they are. With a limit below what is stored, the namespace evicts the excess, or
@@ -133,8 +127,6 @@ def set_(name: str, settings: "admin_pb2.NamespaceSettings", yes: bool, target: 
     raftcache namespace set sessions --max-bytes 8GiB --default-ttl none
     raftcache namespace set default --max-bytes 4GiB --evict s3fifo
     """
-    from raftcache.cli import losses
-
     if not settings.ListFields():
         raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")
     with translate_errors(writes=False):
@@ -156,8 +148,6 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
     \b
     raftcache namespace drop sessions
     """
-    from raftcache.cli import losses
-
     if name in ("", "default"):
         raise click.UsageError("the default namespace cannot be dropped; `raftcache del-range --all` deletes its keys")
     # A script may repeat the command after the namespace is gone.
@@ -229,10 +219,8 @@ def show(name: str, target: Target, output: str) -> None:
         click.echo(f"{_overview_table([document])}\n\n{shares}")
 
 
-def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient], str]") -> None:
+def _change(name: str, target: Target, output: str, call: Callable[[AdminClient], str]) -> None:
     """Runs `call` with an admin client to change the namespace `name`, and prints the description that it returns."""
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.choose_endpoint()
         _print_change(name, call(admin), output)
@@ -246,10 +234,8 @@ def _print_change(name: str, description: str, output: str) -> None:
         click.echo(description)
 
 
-def fetch_namespace(name: str, target: Target) -> "admin_pb2.Namespace":
+def fetch_namespace(name: str, target: Target) -> admin_pb2.Namespace:
     """Returns the settings and statistics of one namespace. Raises: `RaftCacheError`, `CliError`."""
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with AdminClient(target) as admin:
         return admin.namespaces(name or "default")[0]
 
@@ -258,8 +244,6 @@ def _fetch_documents(name: str, target: Target) -> list[dict[str, Any]]:
     """Returns the JSON documents of the namespace `name`, or of all namespaces if `name` is empty. It warns of shards
     whose statistics are missing.
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = admin.namespaces(name)
     if silent := sorted({shard for each in found for shard in each.silent_shards}):
@@ -269,12 +253,10 @@ def _fetch_documents(name: str, target: Target) -> list[dict[str, Any]]:
     return [_namespace_document(each) for each in found]
 
 
-def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
+def _namespace_document(found: admin_pb2.Namespace) -> dict[str, Any]:
     """Returns a namespace's kind, limits, eviction policy, default TTL and statistics, and its usage on each shard, as
     a JSON document. The statistics are None if the user may not see them.
     """
-    from raftcache.admin.v1 import admin_pb2
-
     return {
         "name": found.name,
         "kind": "pinned" if found.HasField("pinned_slot") else "sharded",
@@ -297,8 +279,6 @@ def _limits(message: Any) -> dict[str, int | None]:
 
 def _overview_table(documents: list[dict[str, Any]]) -> str:
     """Returns the table of `raftcache namespace list`, with one line for the JSON document of each namespace."""
-    from raftcache.config.quantities import format_duration
-
     rows = []
     for each in documents:
         ttl = format_duration(each["default_ttl_ms"], unit="ms") if each["default_ttl_ms"] else NONE

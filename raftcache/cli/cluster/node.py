@@ -1,20 +1,19 @@
 """`raftcache node`: lists, adds, drains, labels, replaces and removes the nodes of a cluster."""
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import losses
 from raftcache.cli.cluster.jobs import JobOptions, job_options
+from raftcache.cli.cluster.status_view import find_nodes, node_document, nodes_text, without_closed_shards
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm, target_options, with_default_timeout, yes_option
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
 
 JOIN_SECONDS = 60.0
 """The default timeout of `join` and `replace`. It covers two RPCs, a change of the cluster metadata, and the 20 s that
@@ -52,9 +51,6 @@ def list_(wide: bool, target: Target, output: str) -> None:
     raftcache node list
     raftcache node list -o json | jq -r '.nodes[] | select(.alive | not) | .name'
     """
-    from raftcache.cli.cluster.status_view import node_document, nodes_text, without_closed_shards
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = without_closed_shards(admin.cluster())
     if output == JSON:
@@ -79,9 +75,6 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     raftcache node join 10.0.0.4:7401
     raftcache jobs list
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     check_address(peer_address, "PEER_ADDRESS")
     with translate_errors(writes=True), AdminClient(with_default_timeout(ctx, target, JOIN_SECONDS)) as admin:
         request = admin_pb2.JoinNodeRequest(peer_address=peer_address)
@@ -164,10 +157,6 @@ def _submit_node_job(
     action: str, names: tuple[str, ...], options: JobOptions, labels: dict[str, str] | None = None, *, yes: bool = False
 ) -> None:
     """Submits the job `action` (drain, undrain, decommission or label) for the named nodes or hosts, and reports it."""
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli import losses
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=not options.dry_run), AdminClient(options.target) as admin:
         cluster = admin.cluster()
         request = admin_pb2.ChangeNodesRequest(
@@ -194,8 +183,8 @@ def _submit_node_job(
 
 
 def _resolve_nodes(
-    admin: "AdminClient",
-    cluster: "admin_pb2.GetClusterResponse",
+    admin: AdminClient,
+    cluster: admin_pb2.GetClusterResponse,
     names: tuple[str, ...],
     action: str,
     options: JobOptions,
@@ -205,8 +194,6 @@ def _resolve_nodes(
     If they no longer exist because an earlier job with the same idempotency key removed them, it reports that job and
     ends the command.
     """
-    from raftcache.cli.cluster.status_view import find_nodes
-
     try:
         return [found.node for name in names for found in find_nodes(cluster, name)]
     except CliError as failure:
@@ -236,10 +223,6 @@ def replace(name: str, peer_address: str, force: bool, yes: bool, options: JobOp
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
     raftcache node replace n2 10.0.0.4:7401 --wait
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli import losses
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     check_address(peer_address, "PEER_ADDRESS")
     target = with_default_timeout(click.get_current_context(), options.target, JOIN_SECONDS)
     with translate_errors(writes=not options.dry_run), AdminClient(target) as admin:
@@ -276,10 +259,6 @@ def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
     \b
     raftcache node remove n2
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster.status_view import find_nodes
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
         # Fullest first: if a node refuses, none has been removed.
         found = sorted(find_nodes(admin.cluster(), name), key=lambda each: -each.replicas)

@@ -8,7 +8,11 @@ from dataclasses import replace
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import losses
 from raftcache.cli.cluster.jobs import JobOptions, job_options
+from raftcache.cli.cluster.status_view import find_node, find_shard
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import confirm, yes_option
 
@@ -97,11 +101,6 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, opti
     """Submits the job `action` (add, remove, move or promote) for the replica of `shard` on `node`, and reports it.
     `to` is the target of a move.
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli import losses
-    from raftcache.cli.cluster.status_view import find_node, find_shard
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     call = replace(options.target, timeout=min(options.target.timeout, CALL_SECONDS))
     with translate_errors(writes=False), AdminClient(call) as admin:
         cluster = admin.cluster()

@@ -4,11 +4,17 @@ import shlex
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import losses
+from raftcache.cli.cluster.job_view import wait_for_job
 from raftcache.cli.cluster.jobs import with_wait_timeout
+from raftcache.cli.cluster.status_view import without_closed_shards
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
+from raftcache.config.load import section_fields, section_names
 
 
 @click.group()
@@ -36,8 +42,6 @@ def show(name: str | None, target: Target, output: str) -> None:
     raftcache cluster show
     raftcache cluster show replicas
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = admin.cluster()
     values = dict(found.default_settings) | dict(found.settings)
@@ -94,12 +98,6 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
     raftcache cluster set read-leases on
     raftcache cluster set heal.after 30m
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli import losses
-    from raftcache.cli.cluster.job_view import wait_for_job
-    from raftcache.cli.cluster.status_view import without_closed_shards
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     _refuse_node_setting(name, value)
     if name == "replicas" and value.isdecimal() and int(value) % 2:
         with translate_errors(writes=False), AdminClient(target) as admin:
@@ -123,8 +121,6 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
 
 def _check_count_reached(target: Target, replicas: str) -> None:
     """Raises a `CliError` if the cluster has too few hosts or zones to give each shard that many `replicas`."""
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         findings = admin.cluster().findings
     for finding in findings:
@@ -139,8 +135,6 @@ def _check_count_reached(target: Target, replicas: str) -> None:
 
 def _refuse_node_setting(name: str, value: str) -> None:
     """Raises a `CliError` that says where the setting goes, if `name` is one of those that a node reads at its start."""
-    from raftcache.config.load import section_fields, section_names
-
     section, _, key = name.replace("-", "_").partition(".")
     if section in section_names() and key in section_fields(section):
         raise CliError(

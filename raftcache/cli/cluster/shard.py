@@ -4,8 +4,11 @@ from dataclasses import replace
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.cluster.replicas import CALL_SECONDS, replicas
+from raftcache.cli.cluster.status_view import find_shard, node_name, shard_document, shards_text
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import (
     Target,
@@ -41,9 +44,6 @@ def list_(wide: bool, target: Target, output: str) -> None:
     raftcache shard list
     raftcache shard list -o json | jq '.shards[] | {shard, leader_name, keys}'
     """
-    from raftcache.cli.cluster.status_view import shard_document, shards_text
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
     if output == JSON:
@@ -64,9 +64,6 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     raftcache shard locate user:7
     raftcache shard locate '{user7}.name'      keys with the same {tag} share a slot
     """
-    from raftcache.cli.cluster.status_view import find_shard, node_name
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     left = list(words)
     key = take_key(left, key_b64)
     reject_extra_arguments(left)
@@ -105,10 +102,6 @@ def split(number: int, at: int | None, by: str | None, options: JobOptions) -> N
     raftcache shard split 3 --by load
     raftcache shard split 3 --at 4096
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster.status_view import find_shard
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     if at is not None and by is not None:
         raise click.UsageError("--at and --by both choose the slot: give one of them")
     request = admin_pb2.SplitShardRequest(

@@ -3,18 +3,17 @@
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.status_view import status_document, status_text, without_closed_shards
 from raftcache.cli.terminal import redraw
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
 
 
 @click.command()
@@ -55,18 +54,14 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
         time.sleep(interval)
 
 
-def _fetch_cluster(target: Target) -> "admin_pb2.GetClusterResponse":
+def _fetch_cluster(target: Target) -> admin_pb2.GetClusterResponse:
     """Returns the cluster's status from the endpoint that sees most of it. Raises: `CliError` if no node responds."""
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.cluster()
 
 
-def _print_status(cluster: "admin_pb2.GetClusterResponse", output: str, show: Callable[[str], None]) -> None:
+def _print_status(cluster: admin_pb2.GetClusterResponse, output: str, show: Callable[[str], None]) -> None:
     """Prints the cluster's status as text with `show`, or as JSON if `output` asks for it."""
-    from raftcache.cli.cluster.status_view import status_document, status_text, without_closed_shards
-
     cluster = without_closed_shards(cluster)
     if output == JSON:
         write_json("status", status_document(cluster))
@@ -74,7 +69,7 @@ def _print_status(cluster: "admin_pb2.GetClusterResponse", output: str, show: Ca
         show(status_text(cluster))
 
 
-def _hint_at_other_nodes(cluster: "admin_pb2.GetClusterResponse", target: Target) -> None:
+def _hint_at_other_nodes(cluster: admin_pb2.GetClusterResponse, target: Target) -> None:
     """If a shard seems to have lost its majority, prints a hint to ask the unreachable nodes that are not among the
     endpoints.
     """

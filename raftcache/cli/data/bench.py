@@ -16,20 +16,23 @@ import signal
 import sys
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from raftcache.cli import losses
+from raftcache.cli.cluster.namespace import fetch_namespace
 from raftcache.cli.data.latencies import LatencyHistogram
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm, duration, keys_options, size, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
-
-if TYPE_CHECKING:
-    from raftcache.client import AsyncClient
-    from raftcache.client.model.options import Routing
+from raftcache.client import AsyncClient
+from raftcache.client.model import ops
+from raftcache.client.model.options import Routing
+from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.errors import RaftCacheError
 
 CLIENTS_MAX = 4_096
 KEYS_MAX = 1_000_000
@@ -106,7 +109,7 @@ def bench(
     size: int,
     keys: int,
     read_ratio: float,
-    routing: "Routing",
+    routing: Routing,
     keep: bool,
     yes: bool,
     target: Target,
@@ -122,9 +125,6 @@ def bench(
     raftcache bench --clients 64 --duration 30s --read-ratio 0.9
     raftcache bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
-    from raftcache.cli import losses
-    from raftcache.cli.cluster.namespace import fetch_namespace
-
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")
     if size > SIZE_MAX:
@@ -150,11 +150,8 @@ def bench(
 # --- The run ------------------------------------------------------------------------------------------------------
 
 
-async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep: bool) -> BenchResult:
+async def _run(load: BenchWorkload, target: Target, routing: Routing, *, keep: bool) -> BenchResult:
     """Writes the benchmark's keys, measures the workload, and removes the keys unless `keep` is set."""
-    from raftcache.client import AsyncClient
-    from raftcache.client.model import ops
-
     async with AsyncClient(**target.client_arguments(), routing=routing) as client:
         # Fail here if the cluster is down; otherwise the cleanup would time out, too.
         await client.ping()
@@ -169,11 +166,8 @@ async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep:
                 await _remove_keys(client, load)
 
 
-async def _remove_keys(client: "AsyncClient", load: BenchWorkload) -> None:
+async def _remove_keys(client: AsyncClient, load: BenchWorkload) -> None:
     """Deletes the keys that the benchmark has written. If that fails, it prints a note instead of raising."""
-    from raftcache.client.model import ops
-    from raftcache.errors import RaftCacheError
-
     note("removing the keys")
     try:
         await _run_in_batches(client, load, [ops.delete(load.key(number)) for number in range(load.keys)])
@@ -182,7 +176,7 @@ async def _remove_keys(client: "AsyncClient", load: BenchWorkload) -> None:
         note(f"some keys under {load.prefix.decode()} are left: {error.message}")
 
 
-async def _run_in_batches(client: "AsyncClient", load: BenchWorkload, operations: list[Any]) -> None:
+async def _run_in_batches(client: AsyncClient, load: BenchWorkload, operations: list[Any]) -> None:
     """Executes `operations` in batches that a node accepts. Raises: the first error of an operation."""
     step = max(1, min(BATCH_OPERATIONS, BATCH_BYTES // max(1, load.size)))
     for start in range(0, len(operations), step):
@@ -191,10 +185,8 @@ async def _run_in_batches(client: "AsyncClient", load: BenchWorkload, operations
                 raise outcome
 
 
-async def _measure(client: "AsyncClient", load: BenchWorkload) -> BenchResult:
+async def _measure(client: AsyncClient, load: BenchWorkload) -> BenchResult:
     """Runs the workload's clients until its time is up or Ctrl-C is pressed, and returns the results."""
-    from raftcache.clock import NS_PER_SECOND, SystemClock
-
     clock, measured, loop = SystemClock(), BenchResult(), asyncio.get_running_loop()
     stopped = asyncio.Event()
     loop.add_signal_handler(signal.SIGINT, stopped.set)
@@ -216,11 +208,9 @@ async def _measure(client: "AsyncClient", load: BenchWorkload) -> BenchResult:
 
 
 async def _run_one_operation(
-    client: "AsyncClient", load: BenchWorkload, measured: BenchResult, random_source: random.Random, clock: Any
+    client: AsyncClient, load: BenchWorkload, measured: BenchResult, random_source: random.Random, clock: Any
 ) -> None:
     """Reads or writes one random key. Adds its latency to `measured`, or the reason of its error."""
-    from raftcache.errors import RaftCacheError
-
     key = load.key(random_source.randrange(load.keys))
     reads = random_source.random() < load.read_ratio
     started_ns = clock.monotonic_ns()

@@ -13,7 +13,7 @@ import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -44,12 +44,11 @@ from raftcache.cli.toolkit.output import (
     write_value,
 )
 from raftcache.cli.toolkit.ttl_options import parse_ttl, ttl_options
-
-if TYPE_CHECKING:
-    from raftcache.client import CasResult, Client, Entry, PutResult
-    from raftcache.client.model.expiry import Ttl
-    from raftcache.client.model.options import Consistency
-    from raftcache.client.model.results import Guard
+from raftcache.client import Client, Entry, PutResult
+from raftcache.client.model.errors import ConditionFailed
+from raftcache.client.model.expiry import Ttl
+from raftcache.client.model.options import Consistency
+from raftcache.client.model.results import CasResult, Guard
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -68,12 +67,10 @@ def consistency_option(function: Decorated) -> Decorated:
     )(function)
 
 
-def parse_guard(value: str) -> "Guard":
+def parse_guard(value: str) -> Guard:
     """Parses `LOCK:TOKEN`, a lock's name and a fencing token, into a guard: the condition that fences off a write from
     an earlier holder of that lock. Raises: `BadParameter`.
     """
-    from raftcache.client.model.results import Guard
-
     name, _, token = value.rpartition(":")
     if not name:
         raise click.BadParameter(f"{value!r} is not LOCK:TOKEN")
@@ -120,12 +117,12 @@ def condition_options(function: Decorated) -> Decorated:
     return result
 
 
-def printable_value(entry: "Entry") -> str:
+def printable_value(entry: Entry) -> str:
     """Returns the value of `entry` for a table, or the type of a collection in the form `(hash)`."""
     return printable(entry.value) if entry.type == "string" else f"({entry.type})"
 
 
-def entry_document(entry: "Entry | None") -> Document | None:
+def entry_document(entry: Entry | None) -> Document | None:
     """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None. A
     collection has its type in place of a value.
     """
@@ -161,9 +158,9 @@ def get(
     key_b64: bytes | None,
     max_age: float | None,
     new: str | None,
-    touch: "Ttl | None",
+    touch: Ttl | None,
     deletes: bool,
-    consistency: "Consistency",
+    consistency: Consistency,
     target: Target,
     output: str,
 ) -> None:
@@ -206,7 +203,7 @@ def get(
         raise keys_not_found(missing, redis_hint(target))
 
 
-def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:
+def _print_entry_json(key: bytes, entry: Entry | None, consistency: Consistency) -> None:
     """Prints the result of reading `key` as JSON: whether it was found, its entry and, for a stale read, how old that
     may be.
     """
@@ -263,16 +260,13 @@ def put(
 
 
 def write_key(
-    name: str, key: bytes, target: Target, output: str, write: "Callable[[Client], PutResult | CasResult]"
+    name: str, key: bytes, target: Target, output: str, write: Callable[[Client], PutResult | CasResult]
 ) -> None:
     """Calls `write` with a client, and prints the shard and revision of the write. `name` is the schema of the JSON
     output.
 
     Raises: `CliError`, with exit code 6 if a condition did not hold.
     """
-    from raftcache.client.model.errors import ConditionFailed
-    from raftcache.client.model.results import CasResult
-
     with translate_errors(writes=True), open_client(target) as client:
         try:
             result = write(client)
@@ -304,7 +298,7 @@ def take_value(left: list[str], file: Path | None) -> bytes:
     return read_file(Path("-"))
 
 
-def _condition_failed(schema: str, key: bytes, current: "Entry | None", output: str) -> CliError:
+def _condition_failed(schema: str, key: bytes, current: Entry | None, output: str) -> CliError:
     """Returns the error (exit code 6) for a write whose condition did not hold. With JSON output it first prints the
     key's `current` entry.
     """
@@ -351,8 +345,6 @@ def delete(
     raftcache del greeting farewell --ignore-missing
     raftcache del lock --if-version 1
     """
-    from raftcache.client.model.errors import ConditionFailed
-
     missing = []
     keys = take_keys(words, key_b64)
     with translate_errors(writes=True), open_client(target) as client:
@@ -456,8 +448,6 @@ def incr(
     raftcache incr stock 10 --initial 100
     raftcache incr requests:ada --max 100 --ttl 1m     100 a minute
     """
-    from raftcache.client.model.errors import ConditionFailed
-
     left = list(words)
     key = take_key(left, key_b64)
     by = parse_int64(left.pop(0)) if left else 1

@@ -12,6 +12,8 @@ from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, duration, keys_options, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
+from raftcache.client.flows.leases import RENEWALS_PER_TTL
+from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 
 lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
 
@@ -72,9 +74,6 @@ def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
     raftcache lease keep-alive 81925
     raftcache lease keep-alive 81925 --once
     """
-    from raftcache.client.flows.leases import RENEWALS_PER_TTL
-    from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
-
     with translate_errors(writes=True), open_client(target) as client:
         ttl = client.keep_alive(number)
         _print_result("lease-keep-alive", number, output)

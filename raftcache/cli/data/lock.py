@@ -13,7 +13,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from threading import Event
-from typing import TYPE_CHECKING
 
 import click
 
@@ -22,10 +21,11 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, TextCommand, duration, keys_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
-
-if TYPE_CHECKING:
-    from raftcache.client.flows.leases import Lock
-    from raftcache.client.model.results import Holder
+from raftcache.client.flows.leases import Lock
+from raftcache.client.model.credentials import SECRET_VARIABLES
+from raftcache.client.model.errors import LockHeld, LockLost
+from raftcache.client.model.results import Holder
+from raftcache.client.sync_client import Client
 
 KILL_GRACE_RATIO = 0.05
 """The time between SIGTERM and SIGKILL after the lock is lost, as a fraction of its TTL. It is half of what remains of
@@ -79,9 +79,6 @@ def lock(
     raftcache lock backup --no-wait -- ./backup.sh
     raftcache lock backup                             exit code 3 if it is free
     """
-    from raftcache.client.model.errors import LockHeld, LockLost
-    from raftcache.client.sync_client import Client
-
     require_cluster(target)
     environ = dict(os.environ) if pass_credentials else _without_credentials(os.environ)
     if target.namespace:
@@ -112,7 +109,7 @@ def lock(
     click.get_current_context().exit(code if code >= 0 else SIGNAL_EXIT_BASE - code)
 
 
-def _print_holder(name: str, holder: "Holder | None", output: str) -> None:
+def _print_holder(name: str, holder: Holder | None, output: str) -> None:
     """Prints who holds the lock `name`, as text or JSON. Raises: `CliError` (exit code 3) if nobody does."""
     if holder is None:
         raise CliError(f"nobody holds the lock {name}", code=ExitCode.NOT_FOUND)
@@ -123,7 +120,7 @@ def _print_holder(name: str, holder: "Holder | None", output: str) -> None:
         click.echo(_describe_holder(holder))
 
 
-def _describe_holder(holder: "Holder") -> str:
+def _describe_holder(holder: Holder) -> str:
     """Returns one line on a lock's holder: its value, fencing token and lease, and how many clients wait."""
     return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
 
@@ -132,15 +129,13 @@ def _without_credentials(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns a copy of `environ` without the variables that sign in to raftcache, and without the user and secret in
     the URL of RAFTCACHE_ENDPOINTS.
     """
-    from raftcache.client.model.credentials import SECRET_VARIABLES
-
     kept = {name: value for name, value in environ.items() if name not in (*SECRET_VARIABLES, "RAFTCACHE_USER")}
     if "RAFTCACHE_ENDPOINTS" in kept:
         kept["RAFTCACHE_ENDPOINTS"] = re.sub(r"(?s)^.*@", "raftcache://", kept["RAFTCACHE_ENDPOINTS"])
     return kept
 
 
-def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, held: "Lock[Event]", ttl: float) -> int:
+def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, held: Lock[Event], ttl: float) -> int:
     """Runs `command` with the environment `environ` while the lock is held, and returns its exit status. It forwards
     signals to the program, and kills it if the lock is lost.
     """

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,10 +10,8 @@ from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, note, output_option, printable, write_json
-
-if TYPE_CHECKING:
-    from raftcache.client import Entry
-    from raftcache.client.model.options import Consistency
+from raftcache.client import Entry
+from raftcache.client.model.options import Consistency
 
 LIMIT = 1_000
 """The default of `--limit`: one page of the client, so that a forgotten option does not print a million keys."""
@@ -41,7 +38,7 @@ def scan(
     limit: int,
     keys_only: bool,
     only_count: bool,
-    consistency: "Consistency",
+    consistency: Consistency,
     target: Target,
     output: str,
 ) -> None:
@@ -92,7 +89,7 @@ def _print_count(count: int, output: str) -> None:
         click.echo(str(count))
 
 
-def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, output: str) -> int:
+def _print_entries(entries: Iterable[Entry], limit: int, keys_only: bool, output: str) -> int:
     """Prints up to `limit` entries (all if it is 0) as they arrive, because they may not fit into memory. It also says
     whether there are more. Returns how many it has printed.
     """

@@ -18,7 +18,7 @@ import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import click
 
@@ -29,12 +29,11 @@ from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, read_file
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, printable, write_json
 from raftcache.cli.toolkit.ttl_options import parse_ttl
+from raftcache.client import TxnResult
+from raftcache.client.model import ops
 from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
-
-if TYPE_CHECKING:
-    from raftcache.client import TxnResult
-    from raftcache.client.model.ops import Operation
-    from raftcache.client.model.when import Condition
+from raftcache.client.model.ops import Operation
+from raftcache.client.model.when import Condition
 
 INT_DIGITS_MAX = 20
 """The length of the longest 64-bit numbers: 18446744073709551615 and -9223372036854775808."""
@@ -119,7 +118,7 @@ def txn(file: Path | None, target: Target, output: str) -> None:
 Operations = list["Operation[Any]"]
 
 
-def parse(data: bytes) -> "tuple[list[Condition], Operations, Operations]":
+def parse(data: bytes) -> tuple[list[Condition], Operations, Operations]:
     """Parses a transaction in JSON into its conditions, `then` operations and `otherwise` operations. Raises:
     `UsageError` with the position of the mistake.
     """
@@ -145,12 +144,10 @@ def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) ->
     return [read(item, f"{name}[{number}]") for number, item in enumerate(items)]
 
 
-def _parse_condition(item: Any, where: str) -> "Condition":
+def _parse_condition(item: Any, where: str) -> Condition:
     """Parses one JSON condition of a transaction: a comparison of a key's existence, value, version or revision.
     Raises: `UsageError` that names the position `where`.
     """
-    from raftcache.client.model.when import Condition
-
     targets = ("exists", "value", "version", "revision", "create_revision")
     fields = _check_fields(item, where, required=("key",), optional=(*targets, "compare"))
     given = [name for name in targets if name in fields]
@@ -173,12 +170,10 @@ def _parse_condition(item: Any, where: str) -> "Condition":
     return Condition(_parse_key(fields["key"], f"{where}.key"), target, comparison, operand)
 
 
-def _parse_operation(item: Any, where: str) -> "Operation[Any]":
+def _parse_operation(item: Any, where: str) -> Operation[Any]:
     """Parses one JSON operation of a transaction, such as `{"put": {...}}`. Raises: `UsageError` that names the
     position `where`.
     """
-    from raftcache.client.model import ops
-
     if not isinstance(item, dict) or len(item) != 1:
         _reject(where, 'is not one operation; write {"put": {"key": ..., "value": ...}}')
     ((name, body),) = item.items()
@@ -299,7 +294,7 @@ def _reject(where: str, what: str) -> NoReturn:
 # --- Writing ------------------------------------------------------------------------------------------------------
 
 
-def result_document(result: "TxnResult", operations: Operations) -> Document:
+def result_document(result: TxnResult, operations: Operations) -> Document:
     """Returns a transaction's result as a JSON document: whether its conditions held, and the result of each of
     `operations`, the branch that ran.
     """
@@ -314,10 +309,8 @@ def result_document(result: "TxnResult", operations: Operations) -> Document:
     }
 
 
-def _operation_document(operation: "Operation[Any]", value: Any) -> Document:
+def _operation_document(operation: Operation[Any], value: Any) -> Document:
     """Returns `value`, the result of one operation of a transaction, as a JSON object under the operation's name."""
-    from raftcache.client.model import ops
-
     if operation.kind is ops.GET:
         return {"get": entry_document(value)}
     if operation.kind is ops.DELETE:

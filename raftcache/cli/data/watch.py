@@ -1,7 +1,6 @@
 """`raftcache watch`: prints one line for each change of a key, as it happens."""
 
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,10 +9,10 @@ from raftcache.cli.toolkit.connect import complete_key, require_cluster
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, write_json
-
-if TYPE_CHECKING:
-    from raftcache.client.model.results import EventKind
-    from raftcache.client.watch import Event
+from raftcache.client.model.results import EventKind
+from raftcache.client.sync_client import Client
+from raftcache.client.watch import Event
+from raftcache.errors import Compacted
 
 
 @click.command()
@@ -40,7 +39,7 @@ def watch(
     end: bytes | None,
     position: str | None,
     previous: bool,
-    kinds: "tuple[EventKind, ...]",
+    kinds: tuple[EventKind, ...],
     events: int | None,
     target: Target,
     output: str,
@@ -55,9 +54,6 @@ def watch(
     raftcache watch --prefix session: --only expired --previous
     raftcache watch --prefix config/ --events 1 -o json
     """
-    from raftcache.client.sync_client import Client
-    from raftcache.errors import Compacted
-
     if (key is not None) + (prefix is not None) + (start is not None or end is not None) > 1:
         raise click.UsageError("give either KEY, or --prefix, or --from and --to")
     require_cluster(target)
@@ -93,7 +89,7 @@ def _print_position(position: str, output: str) -> None:
         click.echo(position)
 
 
-def _print_event_line(event: "Event") -> None:
+def _print_event_line(event: Event) -> None:
     """Prints one change of a watched key as a line with tabs between its kind, key, value and, if present, previous
     value.
     """
@@ -101,7 +97,7 @@ def _print_event_line(event: "Event") -> None:
     click.echo("\t".join([event.kind, printable(event.key), *values]).rstrip("\t"))
 
 
-def _print_event_json(event: "Event", position: str) -> None:
+def _print_event_json(event: Event, position: str) -> None:
     """Prints one change of a watched key as a line of JSON, with the `position` from which a watch can resume."""
     write_json(
         "event",

@@ -22,12 +22,15 @@ from types import FrameType
 
 import click
 
+from raftcache.catalog.settings import parse_replica_count
+from raftcache.cli.dev import logs as dev_logs
 from raftcache.cli.dev.lock import locked
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import ADMIN_USER, DEFAULT_TAG, DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, table, write_json
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
+from raftcache.config.load import load, parse_assignment
 from raftcache.errors import InvalidRequest
 
 POLL_SECONDS = 0.5
@@ -151,8 +154,6 @@ def _replica_count(text: str | None) -> int | None:
     """Returns the value of `--replicas` as a number, or None if it was not given. Raises: `UsageError`."""
     if text is None:
         return None
-    from raftcache.catalog.settings import parse_replica_count
-
     try:
         return parse_replica_count(text)
     except InvalidRequest as refusal:
@@ -231,7 +232,6 @@ def _check_settings(settings: list[str]) -> None:
     `raftcache dev` chooses itself.
     """
     from raftcache.cli.dev.cluster import RESERVED_SECTIONS
-    from raftcache.config.load import load, parse_assignment
 
     flags = dict(parse_assignment(text) for text in settings)
     for path in flags:
@@ -746,8 +746,6 @@ def logs(ctx: click.Context, names: Nodes, follow: bool, lines: int, tag: str | 
     raftcache dev logs 2 -f
     raftcache dev logs -o json | jq 'select(.level == "warning")'
     """
-    from raftcache.cli.dev import logs as dev_logs
-
     cluster = _load_cluster(_choose_tag(ctx, tag))
     nodes = [cluster.node(name) for name in names] or cluster.nodes
     dev_logs.show(cluster, nodes, lines=lines, follow=follow, as_json=output == JSON)

@@ -6,6 +6,9 @@ from pathlib import Path
 
 import click
 
+from raftcache.cli.doctor.checks import OK, WARNING, report_text
+from raftcache.cli.doctor.collect import check_cluster, check_machine
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
@@ -34,10 +37,6 @@ def doctor(
     raftcache doctor --config raftcache.toml     on a new host, as the node's user
     raftcache doctor -o json | jq '.results[] | select(.verdict != "ok")'
     """
-    from raftcache.cli.doctor.checks import OK, WARNING, report_text
-    from raftcache.cli.doctor.collect import check_cluster, check_machine
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     if local or path or assignments:
         results = check_machine(path, assignments)
     else:

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import click
 
+from raftcache.cli.doctor.support_bundle import default_path, write_bundle
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
@@ -35,9 +37,6 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
     raftcache support bundle                 raftcache-support-TIME.zip
     raftcache support bundle outage.zip
     """
-    from raftcache.cli.doctor.support_bundle import default_path, write_bundle
-    from raftcache.cli.toolkit.admin_client import AdminClient
-
     path = file or default_path()
     with translate_errors(writes=False), AdminClient(target) as admin:
         try:

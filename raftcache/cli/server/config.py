@@ -3,15 +3,16 @@
 import os
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
-
-if TYPE_CHECKING:
-    from raftcache.config.settings import Config
+from raftcache.config.load import load, parse_assignment
+from raftcache.config.settings import Config
+from raftcache.config.show import default, diff, effective
+from raftcache.config.show import sample as sample_text
+from raftcache.errors import ConfigError
 
 
 @click.group()
@@ -50,9 +51,6 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
     raftcache config check raftcache.toml
     RAFTCACHE_LISTEN__CLIENT=0.0.0.0:7400 raftcache config check
     """
-    from raftcache.config.load import load, parse_assignment
-    from raftcache.errors import ConfigError
-
     if path is not None and file is not None:
         raise click.UsageError("give the file once, with --config or without")
     try:
@@ -73,7 +71,7 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
         note("ok: a node would start with these settings")
 
 
-def check_certificates(settings: "Config") -> None:
+def check_certificates(settings: Config) -> None:
     """Checks that the TLS files which `settings` names can be loaded. Raises: `ConfigError`."""
     if settings.tls.client_cert or settings.tls.admin_cert or settings.tls.peer_cert:
         # This needs `cryptography`, which only the server extra installs.
@@ -82,7 +80,7 @@ def check_certificates(settings: "Config") -> None:
         load_node_tls(settings.tls)
 
 
-def check_auth(settings: "Config") -> None:
+def check_auth(settings: Config) -> None:
     """Checks that the bootstrap token's file is usable, and that `auth.required` is not set on a member of a cluster
     whose access control is off. Raises: `ConfigError`.
     """
@@ -111,9 +109,6 @@ def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str
     raftcache config show --diff --config raftcache.toml
     raftcache config show --set limits.value_bytes_max=2MiB
     """
-    from raftcache.config.load import load, parse_assignment
-    from raftcache.config.show import default, diff, effective
-
     if what == "default":
         text = default()
     else:
@@ -137,6 +132,4 @@ def sample() -> None:
     \b
     raftcache config sample > raftcache.toml
     """
-    from raftcache.config.show import sample as text
-
-    click.echo(text(), nl=False)
+    click.echo(sample_text(), nl=False)

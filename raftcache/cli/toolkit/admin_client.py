@@ -16,13 +16,14 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TypeVar, cast
 
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import Target
 from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
@@ -31,9 +32,6 @@ from raftcache.client.model.options import ClientOptions
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
-
-if TYPE_CHECKING:
-    from raftcache.cli.toolkit.options import Target
 
 RESPONSE_SECONDS_MAX = 3.0
 """Timeout of a call to one node while other endpoints are left to try. It is twice as long as that node itself waits

@@ -3,7 +3,6 @@
 import socket
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,12 +10,10 @@ from raftcache.cli.toolkit.dev_state import all_tags
 from raftcache.cli.toolkit.endpoints import DEFAULT_ORIGIN
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.target import Target, build_target
+from raftcache.client.model.options import Consistency
+from raftcache.client.sync_client import Client
 from raftcache.errors import RaftCacheError
 from raftcache.net.addresses import parse_address
-
-if TYPE_CHECKING:
-    from raftcache.client import Client
-    from raftcache.client.model.options import Consistency
 
 CONNECT_SECONDS = 1.0
 """Timeout for checking whether anything listens on the default address. On loopback the result is immediate."""
@@ -26,7 +23,7 @@ COMPLETIONS_MAX = 50
 HINT_SECONDS = 1.0
 """Timeout of the extra request by which a command that has found no key learns whether Redis database 0 exists."""
 
-shell_clients: "dict[tuple[Target, Consistency], Client] | None" = None
+shell_clients: dict[tuple[Target, Consistency], Client] | None = None
 """The open clients that `raftcache shell` reuses between commands, to save connecting and opening a session each time.
 It is None outside the shell, where each command opens its own.
 """
@@ -53,7 +50,7 @@ def require_cluster(target: Target) -> None:
         ) from None
 
 
-def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
+def open_client(target: Target, consistency: Consistency = "linearizable") -> AbstractContextManager[Client]:
     """Returns a context manager with a client of the cluster `target`. Inside `raftcache shell` the client stays open
     for later commands.
 
@@ -62,8 +59,6 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
 
     Raises: `CliError` if no endpoints were given and no cluster runs on this machine.
     """
-    from raftcache.client.sync_client import Client
-
     require_cluster(target)
     kept = shell_clients.get((target, consistency)) if shell_clients is not None else None
     client = kept or Client(**target.client_arguments(), routing="gateway", consistency=consistency)

@@ -9,8 +9,11 @@ from typing import Any
 
 import click
 
+from raftcache.auth.hashing import check_new_password
 from raftcache.cli.toolkit import target as targets
 from raftcache.cli.toolkit.options import read_file
+from raftcache.client.model.credentials import Credentials
+from raftcache.client.model.options import ClientOptions
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +33,6 @@ class PasswordSource:
         """Returns the new password of `user`. Raises: `UsageError` if there is none; `InvalidRequest` if no node would
         accept it.
         """
-        from raftcache.auth.hashing import check_new_password
-
         if self.generate:
             # Hexadecimal digits need no escaping in a URL or a shell.
             return secrets.token_hex(20).encode()
@@ -91,9 +92,6 @@ def require_private_connection(target: targets.Target) -> None:
 
     Raises: `ConfigError` if it would travel to another machine without TLS, and the user has not allowed that.
     """
-    from raftcache.client.model.credentials import Credentials
-    from raftcache.client.model.options import ClientOptions
-
     credentials = Credentials("any", "any")
     ClientOptions(
         endpoints=target.endpoints, tls=target.tls, credentials=credentials, allow_plaintext=target.allow_plaintext

@@ -2,20 +2,20 @@
 
 import itertools
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.status_view import without_closed_shards
 from raftcache.cli.terminal import red, redraw, terminal_size, wrap
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 from raftcache.cli.top.keyboard import wait_for_quit
+from raftcache.cli.top.view import top_document, top_text
 from raftcache.clock import SystemClock
-
-if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
 
 
 @click.command()
@@ -37,8 +37,6 @@ def top(target: Target, output: str, as_json: bool, interval: float, count: int 
     raftcache top -n 1
     raftcache top --json | jq '.namespaces[] | {name, hit_ratio}'
     """
-    from raftcache.cli.top.view import top_document, top_text
-
     as_json = as_json or output == JSON
     poller = LoadPoller(target)
     for number in itertools.count(1):
@@ -70,12 +68,8 @@ class LoadPoller:
         self._endpoints = target.endpoints
         self._cluster_id = 0
 
-    def poll(self) -> "tuple[admin_pb2.GetClusterResponse, admin_pb2.GetLoadResponse]":
+    def poll(self) -> tuple[admin_pb2.GetClusterResponse, admin_pb2.GetLoadResponse]:
         """Returns the cluster's status and its current load. Raises: `CliError`."""
-        from raftcache.admin.v1 import admin_pb2
-        from raftcache.cli.cluster.status_view import without_closed_shards
-        from raftcache.cli.toolkit.admin_client import AdminClient
-
         anywhere = replace(self._target, endpoints=self._endpoints)
         with translate_errors(writes=False), AdminClient(anywhere, self._cluster_id) as admin:
             cluster = admin.cluster()

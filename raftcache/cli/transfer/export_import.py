@@ -7,12 +7,22 @@ from typing import IO
 
 import click
 
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes, yes_option
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, printable, write_json
+from raftcache.cli.transfer.databases import (
+    check_no_evictions,
+    eviction_count,
+    has_databases,
+    is_database,
+    prepare_namespace,
+)
+from raftcache.cli.transfer.exporter import Exporter
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.parts import CollectionPart
 from raftcache.clock import SystemClock
 
@@ -37,10 +47,6 @@ def export(prefix: bytes | None, target: Target) -> None:
     raftcache export > keys.jsonl
     raftcache export --namespace sessions --prefix user: | gzip > users.jsonl.gz
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.transfer.exporter import Exporter
-    from raftcache.cli.transfer.namespace_commands import NamespaceCommands
-
     changed = _ChangedCollections()
     with translate_errors(writes=False), open_client(target) as client, AdminClient(target) as admin:
         exporter = Exporter(client, NamespaceCommands(admin, target.namespace), SystemClock().wall_ms)
@@ -98,16 +104,7 @@ def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) ->
 
     Raises: `CliError` that names the first line or key that fails.
     """
-    from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.transfer.databases import (
-        check_no_evictions,
-        eviction_count,
-        has_databases,
-        is_database,
-        prepare_namespace,
-    )
     from raftcache.cli.transfer.importer import ClusterClock, Importer
-    from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 
     changed = _ChangedCollections()
     first = file.readline(LINE_BYTES_MAX)

@@ -1,15 +1,12 @@
 """`raftcache upgrade` and `raftcache restart`: restart all hosts one after the other, without failing a request."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from raftcache.cli.toolkit.exits import interrupt_on_termination
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, Decorated, output_option, write_json
-
-if TYPE_CHECKING:
-    from raftcache.cli.upgrade.runner import RollingRunner
+from raftcache.cli.upgrade.plan import RollingPlan
+from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older
 
 HOST_SECONDS = 3600.0
 """The default timeout for one host to restart and catch up. It is long because a person may be doing it by hand."""
@@ -69,9 +66,6 @@ def upgrade(
     raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
     raftcache upgrade --to 0.5.0        go back
     """
-    from raftcache.cli.upgrade.plan import RollingPlan
-    from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older
-
     cluster = fetch_cluster(target)
     plan = RollingPlan(cluster, choose_release(cluster, to), force=force)
     goes_back = is_older(plan.release, than=choose_release(cluster, None))
@@ -95,9 +89,6 @@ def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, 
     raftcache restart
     raftcache restart --run 'ssh {host} sudo systemctl restart raftcache'
     """
-    from raftcache.cli.upgrade.plan import RollingPlan
-    from raftcache.cli.upgrade.runner import RollingRunner, fetch_cluster
-
     plan = RollingPlan(fetch_cluster(target), "", force=force)
     runner = RollingRunner(_with_host_timeout(target), plan, command=command, raises_level=False)
     _run_or_preview("restart", runner, dry_run=dry_run, output=output)
@@ -110,7 +101,7 @@ def _with_host_timeout(target: Target) -> Target:
     return with_default_timeout(click.get_current_context(), target, HOST_SECONDS)
 
 
-def _run_or_preview(schema: str, runner: "RollingRunner", *, dry_run: bool, output: str) -> None:
+def _run_or_preview(schema: str, runner: RollingRunner, *, dry_run: bool, output: str) -> None:
     """Runs a rolling restart, or previews it with `dry_run`, and prints the outcome. `schema` names the JSON output."""
     # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
     with interrupt_on_termination():
