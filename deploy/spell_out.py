@@ -28,13 +28,14 @@ def compiled_files(tree: Path) -> Iterator[Path]:
     """
     project = tomllib.loads((tree / "pyproject.toml").read_text())
     for folder, names in project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["modules"].items():
+        files: list[Path] = []
         for name in names:
-            paths = sorted(path for path in (tree / folder).glob(f"{name}.py") if path.name != "__init__.py")
+            pattern = f"{name.removeprefix('!')}.py"
+            paths = sorted(path for path in (tree / folder).glob(pattern) if path.name != "__init__.py")
             if not paths:
-                raise FileNotFoundError(
-                    f"pyproject.toml lists {folder}/{name}.py as compiled, and there is no such file"
-                )
-            yield from paths
+                raise FileNotFoundError(f"pyproject.toml lists {folder}/{pattern}, and there is no such file")
+            files = [path for path in files if path not in paths] if name.startswith("!") else files + paths
+        yield from files
 
 
 def fieldless_classes(paths: Iterable[Path]) -> frozenset[str]:
