@@ -138,7 +138,7 @@ from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.state import store
-from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest
+from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, ManifestWriter
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal import format, hard_state, recovery, salvage
 from raftcache.storage.wal.format import WalBatchHeader, WalPosition
@@ -305,7 +305,7 @@ def watermarks_ignored(patch: Patches) -> None:
 
 @_bug("a manifest names a commit that was not synced", "rename before fsync", "checkpoints")
 def checkpoint_not_synced(patch: Patches) -> None:
-    patch.set(StateStore, "_sync_file", lambda self, path: None)
+    patch.set(ManifestWriter, "_sync_file", lambda self, path: None)
 
 
 @_bug("a manifest is renamed into place without being synced", "rename before fsync", "failovers")
@@ -341,15 +341,22 @@ def opened_without_a_pin(patch: Patches) -> None:
 
 @_bug("the root of a checkpoint is read after its sync", "a later commit is a mixture", "checkpoints")
 def root_read_after_the_sync(patch: Patches) -> None:
-    def publish(self: StateStore, manifest: CheckpointManifest, *, sync_database: bool) -> None:
-        if sync_database and self._records is not None:
-            latest = self._live.pin()
+    owners: dict[ManifestWriter, StateStore] = {}
+
+    def commit(self: StateStore, generation: int) -> object:
+        owners[self._writer] = self
+        return original_commit(self, generation)
+
+    def publish(self: ManifestWriter, manifest: CheckpointManifest, *, sync_database: bool) -> None:
+        if sync_database and owners[self].is_open:
+            latest = owners[self]._live.pin()
             checkpoint = msgspec.structs.replace(manifest.checkpoint, root=latest.root)
             manifest = msgspec.structs.replace(manifest, checkpoint=checkpoint)
             latest.release()
         original(self, manifest, sync_database=sync_database)
 
-    original = patch.set(StateStore, "_publish", publish)
+    original_commit = patch.set(StateStore, "_commit", commit)
+    original = patch.set(ManifestWriter, "publish", publish)
 
 
 @_bug("a state is served before it is verified", "a hidden key reads as absent", "checkpoints")

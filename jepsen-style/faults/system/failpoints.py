@@ -68,7 +68,7 @@ ALL_POINTS: Mapping[str, Point] = {
     # Checkpoints and snapshots.
     **_around("checkpoint-begin", "raftcache.storage.state.store", "StateStore", "begin_checkpoint"),
     **_around("checkpoint-commit", "raftcache.storage.state.store", "StateStore", "_commit"),
-    **_around("checkpoint-sync", "raftcache.storage.state.store", "StateStore", "_sync_file"),
+    **_around("checkpoint-sync", "raftcache.storage.state.manifest", "ManifestWriter", "_sync_file"),
     # Each of these is passed twice, once for each copy of the manifest.
     **_around("checkpoint-manifest", "raftcache.storage.state.manifest", "", "_replace"),
     "after-checkpoint-rename": Point("raftcache.storage.state.manifest", "", "sync_directory", after=False),

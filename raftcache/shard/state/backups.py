@@ -194,7 +194,9 @@ class BackupCopies:
             self._copying = None
             return
         held.taken_ns = self._clock.monotonic_ns()
-        held.replica.state.begin_backup_copy(partial(self._on_copied, held, flushed.index), held.bytes_per_second)
+        held.replica.state.copies.begin_backup_copy(
+            partial(self._on_copied, held, flushed.index), held.bytes_per_second
+        )
 
     def _on_copied(self, held: HeldCopy, index: int, outcome: BackupCopy | str) -> None:
         """Handles the end of copying a shard's state, as of the log index `index`, for a backup. `outcome` is the copy,

@@ -4,7 +4,9 @@ The *live state* is the database that the replica serves from. The *checkpoint* 
 which is synced and whose pages are kept from being overwritten. A *snapshot* is a copy of a checkpoint in a file of its
 own, usually on its way to another replica.
 
-- `store`: `StateStore`, which verifies, opens, checkpoints, copies and replaces a replica's state. Start here.
+- `store`: `StateStore`, which verifies, opens, checkpoints and replaces a replica's state. Start here.
+- `copies`: makes and receives the temporary copies for snapshots and backups.
+- `tasks`: runs the background work of both.
 - `engine`: the interfaces that a storage engine implements for the store.
 - `manifest`: the small file that says which commit is the checkpoint.
 - `snapshot_file`: writes a snapshot to a temporary file, and reads it for sending.

@@ -10,6 +10,7 @@ Rules of this file:
 """
 
 import errno
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
@@ -110,6 +111,67 @@ class CheckpointManifest(msgspec.Struct, frozen=True):
     def data_path(self, directory: str) -> str:
         """Returns the path of the file that holds the checkpoint's pages, given the replica's `directory`."""
         return f"{self.database_directory(directory)}/{DATA_FILE}"
+
+
+class ManifestWriter:
+    """Writes the manifest and syncs the database of one replica, for one thread at a time.
+
+    Its methods block, and raise `OSError` or `SyncFailed`. After one failed sync, all of them fail.
+    """
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self.sequence = 0
+        """The sequence number of the last manifest that was read or that a write was begun for."""
+        self.sync_failure: SyncFailed | None = None
+        """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
+        self._disk = disk
+        self._directory = directory
+        self._lock = threading.Lock()
+
+    def next_manifest(self, generation: int, checkpoint: Checkpoint, *, refused: str = "") -> CheckpointManifest:
+        """Returns a manifest with these fields that is newer than every manifest written or begun so far."""
+        self.sequence += 1
+        return CheckpointManifest(generation, self.sequence, checkpoint, refused)
+
+    def publish(self, manifest: CheckpointManifest, *, sync_database: bool) -> None:
+        """Durably writes both copies of `manifest`, with `sync_database` after syncing the file that it names."""
+        with self._syncing():
+            if sync_database:
+                self._sync_file(manifest.data_path(self._directory))
+            write_manifest(self._disk, self._directory, manifest)
+
+    def erase(self) -> None:
+        """Durably empties both copies, which needs no disk space."""
+        with self._syncing():
+            erase_manifest(self._disk, self._directory)
+
+    def repair(self, manifest: CheckpointManifest) -> list[str]:
+        """Rewrites the copies that differ from `manifest`, and returns their paths."""
+        with self._syncing():
+            # The copies may differ from `manifest` without damage once a newer one has been begun.
+            return repair_manifest(self._disk, self._directory, manifest) if manifest.sequence == self.sequence else []
+
+    def sync_database(self, path: str) -> None:
+        """Makes all writes to the database file at `path` durable."""
+        with self._syncing():
+            self._sync_file(path)
+
+    def _sync_file(self, path: str) -> None:
+        """Makes all writes to the file at `path` durable."""
+        with closing(self._disk.open(path)) as file, fatal_on_error(path):
+            file.fdatasync()
+
+    @contextmanager
+    def _syncing(self) -> Iterator[None]:
+        """Runs the `with` block while no other thread syncs this state, unless a sync has ever failed."""
+        with self._lock:
+            if self.sync_failure is not None:
+                raise self.sync_failure
+            try:
+                yield
+            except SyncFailed as error:
+                self.sync_failure = error
+                raise
 
 
 def manifest_paths(directory: str) -> tuple[str, str]:

@@ -18,7 +18,6 @@ Rules of this file:
 - **No page of a checkpoint is written while a manifest that names it could survive a power cut.**
 - **Nothing is read from a database before its checkpoint is verified**, also after a clean shutdown. A digest of the
   file would be faster, but it would vouch for damage that the file already had when it was closed.
-- A slow reader never holds a pin. Snapshots and backups are first copied to a temporary file.
 - A damaged or refused database is kept, for `raftcache recover`, until the manifest names its successor.
 - All methods are called on the event loop. Slow work runs as a background task.
 
@@ -26,75 +25,46 @@ Caveat: a received snapshot is ahead of the log until the node has restarted the
 `open` returns a state beyond the log's last entry, and the node finishes the restart.
 """
 
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
-from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
+from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.backup.state_copy import COPY_BYTES_PER_SECOND_MIN, BackupCopy
 from raftcache.storage.fs.background import (
     BackgroundRunner,
     BackgroundTask,
-    BackgroundTasks,
-    Continuation,
     Post,
-    do_nothing,
 )
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
+from raftcache.storage.state.copies import StateConfig, StateCopies
 from raftcache.storage.state.engine import PinnedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
-from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
+from raftcache.storage.state.incoming_snapshot import OnSnapshot
 from raftcache.storage.state.manifest import (
     GENERATION_PREFIX,
     Checkpoint,
     CheckpointManifest,
-    SyncFailed,
-    erase_manifest,
-    fatal_on_error,
+    ManifestWriter,
     manifest_paths,
     read_manifest,
     repair_manifest,
     sync_directory,
-    write_manifest,
 )
-from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES, SnapshotDraft, SnapshotFile, storage_error
+from raftcache.storage.state.snapshot_file import SnapshotFile, storage_error
+from raftcache.storage.state.tasks import OnDone, StateTasks
 
-__all__ = ["StateConfig", "StateLost", "StateStore"]
+__all__ = ["OnDone", "StateConfig", "StateLost", "StateStore"]
 
 OnDamage = Callable[[str, str], None]
 """A callback that receives the path of a damaged file, and a description of the damage."""
-
-OnDone = Callable[[RaftCacheError | None], None]
-"""The callback that receives the error of a piece of background work, or None if it succeeded. It is called exactly
-once, on the event loop. After a `SyncFailed` the process must exit.
-"""
-
-_Result = TypeVar("_Result")
-
-
-@dataclass(slots=True, frozen=True)
-class StateConfig:
-    """The settings of a `StateStore`: the rate of copying a state, and the disk space to leave free."""
-
-    copy_bytes_per_second: int = 128 << 20
-    """The rate limit of copies for snapshots and backups, which leaves disk bandwidth for the WAL; 0 means unlimited.
-
-    A low limit is costly, because the database cannot reuse its pages while a copy runs.
-    """
-    free_bytes_min: int = 256 << 20
-    """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
 
 
 class StateStore:
     """Manages one replica's database on disk, and the checkpoint in it to which the replica returns after a crash.
 
-    It verifies and opens the database, takes checkpoints, and copies, receives and installs snapshots. Use one instance
-    per replica directory, and only on the event loop.
+    It verifies and opens the database, takes checkpoints, and installs snapshots. A directory has one instance.
     """
 
     def __init__(
@@ -114,13 +84,12 @@ class StateStore:
         self._disk = disk
         self._live = live
         self._verifier = verifier
-        self._tasks = BackgroundTasks(background, post)
-        self._config = config
+        self._tasks = StateTasks(directory, disk, background, post)
+        self._writer = ManifestWriter(disk, directory)
+        self.copies = StateCopies(directory, disk=disk, live=live, verifier=verifier, tasks=self._tasks, config=config)
         self._on_damage: OnDamage = lambda path, found: None
         self._manifest: CheckpointManifest | None = None
         """The newest manifest of which both copies are known to be durable, or None if the replica has no state."""
-        self._sequence = 0
-        """The sequence number of the last manifest that was read or that a write was begun for."""
         self._records: Records | None = None
         """The records of the database, or None while it is closed."""
         self._pin: PinnedCommit | None = None
@@ -133,21 +102,7 @@ class StateStore:
         """The engine's `replaced_bytes` when the checkpoint was committed."""
         self._written_at_sync = 0
         """The value of `_written_bytes` when the last sync of the database began."""
-        self._durability_lock = threading.Lock()
-        """The lock that lets one thread at a time sync the database or write the manifest."""
-        self._removal_lock = threading.Lock()
-        """The lock that lets one thread at a time delete files, because one directory may contain another."""
-        self._sync_failure: SyncFailed | None = None
-        """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
-        self._checkpointing = self._copying = self._swept = False
-        self._readers = 0
-        """The number of background copies and verifications that each keep a commit pinned."""
-        self._drafts = 0
-        """The number of snapshot files that were begun, which makes their names unique."""
-        self._incoming: IncomingSnapshotFile | None = None
-        """The most recent incoming snapshot, whether it is finished or not."""
-        self._received: list[SnapshotFile] = []
-        """The snapshots that have arrived completely, and are neither installed nor discarded yet."""
+        self._checkpointing = self._swept = False
 
     def report_damage_to(self, on_damage: OnDamage) -> None:
         """Sets the callback that receives the path and a description whenever a file of this state is found damaged."""
@@ -211,8 +166,8 @@ class StateStore:
 
         Raises: `Corruption` if both copies are damaged; `OSError`; `SyncFailed`.
         """
-        if self._sync_failure is not None:
-            raise self._sync_failure
+        if self._writer.sync_failure is not None:
+            raise self._writer.sync_failure
         make_directory(self._disk, parent_of(self.directory))
         make_directory(self._disk, self.directory)
         # A killed process may have left names that a power cut would still undo: this directory's, and a manifest's.
@@ -225,7 +180,7 @@ class StateStore:
         if not self._swept:
             self._sweep()
         if manifest is not None:
-            self._sequence = max(self._sequence, manifest.sequence)
+            self._writer.sequence = max(self._writer.sequence, manifest.sequence)
             repair_manifest(self._disk, self.directory, manifest)
         elif damaged:
             raise Corruption(
@@ -276,15 +231,12 @@ class StateStore:
 
         It never raises.
         """
-        if self._incoming is not None:
-            self._incoming.abandon()
-            self._incoming = None
+        self.copies.abandon_incoming()
         self._tasks.cancel_all()
         self._live.close()
         self._records = self._pin = None
-        self._checkpointing = self._copying = False
-        for snapshot in list(self._received):
-            self.discard_received(snapshot)
+        self._checkpointing = False
+        self.copies.close()
 
     def refuse(self, reason: str) -> None:
         """Closes the database and durably marks it as wrong for `reason`, so that no restart uses it again.
@@ -298,10 +250,11 @@ class StateStore:
         if (manifest := self._manifest) is not None and not manifest.refused:
             with self._losing_state():
                 try:
-                    self._publish_now(self._next_manifest(manifest.generation, manifest.checkpoint, refused=reason))
+                    self._publish_now(
+                        self._writer.next_manifest(manifest.generation, manifest.checkpoint, refused=reason)
+                    )
                 except OSError:
-                    with self._syncing():
-                        erase_manifest(self._disk, self.directory)
+                    self._writer.erase()
                     self._manifest = None
 
     def destroy(self) -> None:
@@ -310,7 +263,7 @@ class StateStore:
         It never raises. After a crash, call it again.
         """
         self.close()
-        self._remove(self.directory)
+        self._tasks.remove(self.directory)
 
     # --- The database ---------------------------------------------------------------------------------------------
 
@@ -337,7 +290,7 @@ class StateStore:
 
         It is 0 while a copy or a verification pins a commit, which may keep any of them. Raises: `StateLost`.
         """
-        if self._records is None or self._readers:
+        if self._records is None or self._tasks.readers:
             return 0
         return max(0, self._live.unused_bytes() - self.pinned_bytes())
 
@@ -357,7 +310,7 @@ class StateStore:
         """Returns whether the database is open and could be closed now. It cannot be closed while it is being copied
         for a snapshot or a backup, or while its current contents are being verified.
         """
-        return self._records is not None and not self._readers
+        return self._records is not None and not self._tasks.readers
 
     def needs_compaction(self) -> bool:
         """Returns whether so much of the database's file is unused that replacing it by a snapshot of itself pays."""
@@ -394,7 +347,7 @@ class StateStore:
                 pin.release()
             on_done(error)
 
-        self._start("checkpoint", lambda _: self._publish(manifest, sync_database=True), done)
+        self._tasks.run("checkpoint", lambda _: self._writer.publish(manifest, sync_database=True), done)
 
     def checkpoint_now(self) -> None:
         """Commits the state and makes that commit the checkpoint, and blocks until it is durable.
@@ -423,12 +376,7 @@ class StateStore:
         """
         self._written_at_sync = self._written_bytes()
         path = self.data_path
-
-        def sync(task: BackgroundTask) -> None:
-            with self._syncing():
-                self._sync_file(path)
-
-        self._start("state sync", sync, on_done)
+        self._tasks.run("state sync", lambda _: self._writer.sync_database(path), on_done)
 
     def _commit(self, generation: int) -> tuple[CheckpointManifest, PinnedCommit, int]:
         """Commits the flushed state and pins that commit, as the first step of a checkpoint.
@@ -440,27 +388,17 @@ class StateStore:
         self._written_at_sync, replaced_bytes = self._written_bytes(), self._live.replaced_bytes()
         pin = self._live.pin()
         checkpoint = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
-        return self._next_manifest(generation, checkpoint), pin, replaced_bytes
+        return self._writer.next_manifest(generation, checkpoint), pin, replaced_bytes
 
     def _checkpoint_now(self, generation: int) -> None:
         """Takes all steps of a checkpoint of the database with this `generation` in the calling thread."""
         manifest, pin, replaced_bytes = self._commit(generation)
-        self._publish(manifest, sync_database=True)
+        self._writer.publish(manifest, sync_database=True)
         self._on_checkpoint_durable(manifest, pin, replaced_bytes)
-
-    def _publish(self, manifest: CheckpointManifest, *, sync_database: bool) -> None:
-        """Durably writes both copies of `manifest`, with `sync_database` after syncing the file that it names.
-
-        It blocks, and may run in a thread. Raises: `OSError`, `SyncFailed`.
-        """
-        with self._syncing():
-            if sync_database:
-                self._sync_file(manifest.data_path(self.directory))
-            write_manifest(self._disk, self.directory, manifest)
 
     def _publish_now(self, manifest: CheckpointManifest) -> None:
         """Durably replaces the manifest while the database is closed. Raises: `OSError`, `SyncFailed`."""
-        self._publish(manifest, sync_database=False)
+        self._writer.publish(manifest, sync_database=False)
         self._manifest = manifest
 
     def _on_checkpoint_durable(self, manifest: CheckpointManifest, pin: PinnedCommit, replaced_bytes: int) -> None:
@@ -469,31 +407,6 @@ class StateStore:
         self._replaced_at_checkpoint = replaced_bytes
         if previous is not None:
             previous.release()
-
-    def _next_manifest(self, generation: int, checkpoint: Checkpoint, *, refused: str = "") -> CheckpointManifest:
-        """Returns a manifest with these fields that is newer than every manifest written or begun so far."""
-        self._sequence += 1
-        return CheckpointManifest(generation, self._sequence, checkpoint, refused)
-
-    def _sync_file(self, path: str) -> None:
-        """Makes all writes to the file at `path` durable. Raises: `OSError` if it cannot be opened; `SyncFailed`."""
-        with closing(self._disk.open(path)) as file, fatal_on_error(path):
-            file.fdatasync()
-
-    @contextmanager
-    def _syncing(self) -> Iterator[None]:
-        """Runs the `with` block while no other thread syncs this state, unless a sync has ever failed.
-
-        Raises: `SyncFailed` if one has.
-        """
-        with self._durability_lock:
-            if self._sync_failure is not None:
-                raise self._sync_failure
-            try:
-                yield
-            except SyncFailed as error:
-                self._sync_failure = error
-                raise
 
     # --- Verification ---------------------------------------------------------------------------------------------
 
@@ -513,7 +426,7 @@ class StateStore:
                 self._on_verified(error)
             on_done(error)
 
-        self._start("verification", partial(self._verify, self.data_path, manifest.checkpoint), done)
+        self._tasks.run("verification", partial(self._verify, self.data_path, manifest.checkpoint), done)
 
     def begin_live_verification(self, on_done: OnDone) -> None:
         """Commits the state, checks every page and record of that commit in the background, and calls `on_done`.
@@ -531,7 +444,7 @@ class StateStore:
             self._tasks.post(partial(on_done, storage_error(error, action=f"the verification of {self.directory}")))
             return
         state = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
-        self._start_reader("verification", pin, partial(self._verify, self.data_path, state), on_done)
+        self._tasks.run_reader("verification", pin, partial(self._verify, self.data_path, state), on_done)
 
     def file_check(self) -> FileCheck:
         """Returns a new pass that compares the database's file on the disk with its pages in the page cache."""
@@ -542,17 +455,15 @@ class StateStore:
         manifest, repaired = self._manifest, []
 
         def repair(task: BackgroundTask) -> None:
-            with self._syncing():
-                # The copies may differ from `manifest` without damage once a newer one has been begun.
-                if manifest is not None and manifest.sequence == self._sequence:
-                    repaired.extend(repair_manifest(self._disk, self.directory, manifest))
+            if manifest is not None:
+                repaired.extend(self._writer.repair(manifest))
 
         def done(error: RaftCacheError | None) -> None:
             for path in repaired:
                 self._on_damage(path, "its content has changed on disk; it was rewritten from memory")
             on_done(error)
 
-        self._start("manifest repair", repair, done)
+        self._tasks.run("manifest repair", repair, done)
 
     def _verify(self, path: str, state: Checkpoint, task: BackgroundTask) -> None:
         """Checks that the file at `path` holds the commit `state`, and blocks meanwhile. Raises: `Corruption`
@@ -567,7 +478,7 @@ class StateStore:
             self._damage = damage.message
             self._on_damage(self.data_path, damage.message)
 
-    # --- Copies ---------------------------------------------------------------------------------------------------
+    # --- Snapshots ------------------------------------------------------------------------------------------------
 
     def begin_snapshot(self, on_done: OnSnapshot, *, uses_reserve: bool = False) -> None:
         """Copies the checkpoint to a temporary file and verifies the copy, in the background.
@@ -580,133 +491,7 @@ class StateStore:
         """
         checkpoint, pin = self._require_manifest().checkpoint, self._pin
         assert pin is not None, f"{self.directory} has no open state to copy"
-        reserve = self._config.free_bytes_min // (4 if uses_reserve else 1)
-        try:
-            if self._copying:
-                raise Unavailable("another snapshot of this replica is being made")
-            draft = self._new_draft(self._live.space()[0], reserve)
-        except (StorageFull, Unavailable) as error:
-            self._tasks.post(partial(on_done, error))
-            return
-        pin.retain()
-        self._copying = True
-
-        def write(block: bytes) -> None:
-            draft.append(block)
-            if draft.unsynced >= SYNC_EVERY_BYTES:
-                draft.unsynced = 0
-                draft.sync()
-
-        def copy(task: BackgroundTask) -> None:
-            self._stream(pin, write, reserve, task)
-            draft.seal()
-
-        def verify(task: BackgroundTask) -> Checkpoint:
-            found = self._verifier.verify(draft.path, None, task)
-            checkpoint.check_same_state(found)
-            return found
-
-        def copied(error: RaftCacheError | None) -> None:
-            self._copying = False
-            if error is None:
-                self._complete(draft, verify, on_done)
-            else:
-                self._discard(draft)
-                on_done(error)
-
-        self._start_reader("snapshot", pin, copy, copied)
-
-    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None], bytes_per_second: int = 0) -> None:
-        """Copies the replica's database to a temporary file for a backup, in the background.
-
-        The state machine must have been flushed just now. `on_done` receives the copy, or an error message.
-        Unless it is 0, `bytes_per_second` lowers the rate from that of a snapshot, to `COPY_BYTES_PER_SECOND_MIN` at least.
-        """
-        try:
-            self._live.flush()
-            target = BackupCopy(self.directory)
-            try:
-                pin = self._live.pin()
-            except BaseException:
-                target.close()
-                raise
-        except (StateLost, OSError) as error:
-            # After a `StateLost`, the replica meets the same error at its next step.
-            self._tasks.post(partial(on_done, str(error)))
-            return
-
-        def copied(error: RaftCacheError | None) -> None:
-            if error is not None:
-                target.close()
-            on_done(target if error is None else error.message)
-
-        rate_max = max(bytes_per_second, COPY_BYTES_PER_SECOND_MIN) if bytes_per_second else 0
-        copy = partial(self._stream, pin, target.append, self._config.free_bytes_min, rate_max=rate_max)
-        self._start_reader("backup copy", pin, copy, copied)
-
-    def _stream(
-        self,
-        pin: PinnedCommit,
-        write: Callable[[bytes], None],
-        reserve: int,
-        task: BackgroundTask,
-        *,
-        rate_max: int = 0,
-    ) -> None:
-        """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task. Unless it is 0,
-        `rate_max` lowers that rate to so many bytes per second.
-
-        Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of
-        `PinnedCommit.stream_to`.
-        """
-        rate = self._config.copy_bytes_per_second
-        rate = min(rate, rate_max or rate)
-
-        def paced(block: bytes) -> None:
-            self._require_space(len(block) + reserve)
-            write(block)
-            task.pause(len(block) / rate if rate else 0)
-
-        pin.stream_to(paced)
-
-    # --- Receiving and installing ---------------------------------------------------------------------------------
-
-    def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingSnapshotFile:
-        """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.
-
-        It abandons any earlier one. A finished snapshot must be passed to `install` or `discard_received`.
-
-        Raises: `StorageFull` if the disk lacks space for it; `Unavailable` if the disk fails.
-        """
-        if self._incoming is not None:
-            self._incoming.abandon()
-        draft = self._new_draft(size, self._config.free_bytes_min)
-
-        def complete(check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
-            def done(result: SnapshotFile | RaftCacheError) -> None:
-                if isinstance(result, SnapshotFile):
-                    self._received.append(result)
-                on_done(result)
-
-            self._complete(draft, check, done)
-
-        self._incoming = IncomingSnapshotFile(
-            draft,
-            meta,
-            size=size,
-            digest=digest,
-            format=self._live.format,
-            tasks=self._tasks,
-            complete=complete,
-            discard=partial(self._discard, draft),
-        )
-        return self._incoming
-
-    def discard_received(self, snapshot: SnapshotFile) -> None:
-        """Deletes a received snapshot that the replica turns out not to need."""
-        if snapshot in self._received:
-            self._received.remove(snapshot)
-            snapshot.discard()
+        self.copies.begin_snapshot(checkpoint, pin, on_done, uses_reserve=uses_reserve)
 
     def install(self, meta: SnapshotMeta) -> Records:
         """Durably replaces the replica's database by the received snapshot `meta`, opens it, and returns its records.
@@ -715,11 +500,7 @@ class StateStore:
 
         Raises: `StateLost`; `SyncFailed`, which is fatal.
         """
-        snapshot = next((each for each in self._received if each.meta == meta), None)
-        if snapshot is None:
-            raise StateLost(f"{self.directory}: the snapshot at index {meta.index} is gone")
-        self._received.remove(snapshot)
-        self.replace_by(snapshot)
+        self.replace_by(self.copies.take_received(meta))
         with self._losing_state():
             return self._open_database(self._require_manifest())
 
@@ -732,7 +513,7 @@ class StateStore:
         self._verified, self.needs_verification = False, False
         with self._losing_state():
             try:
-                manifest = self._next_manifest(self._next_generation(), snapshot.checkpoint)
+                manifest = self._writer.next_manifest(self._next_generation(), snapshot.checkpoint)
                 self._disk.rename(snapshot.directory, manifest.database_directory(self.directory))
             except OSError:
                 snapshot.discard()
@@ -742,18 +523,12 @@ class StateStore:
             self._publish_now(manifest)
             self._verified = True
 
-    # --- Files and tasks ------------------------------------------------------------------------------------------
+    # --- Generations ----------------------------------------------------------------------------------------------
 
     def _require_manifest(self) -> CheckpointManifest:
         """Returns the manifest that names the checkpoint, and asserts that the replica has one."""
         assert self._manifest is not None, f"{self.directory} has no checkpoint"
         return self._manifest
-
-    def _require_space(self, needed: int) -> None:
-        """Raises `StorageFull` unless the disk has `needed` bytes free."""
-        free = self._disk.free_bytes(self.directory)
-        if free < needed:
-            raise StorageFull(f"a copy of the state needs {needed} bytes of free disk space, and there are {free}")
 
     def _generations(self) -> list[int]:
         """Returns the generation numbers of all databases in the replica's directory. Raises: `OSError`."""
@@ -768,83 +543,7 @@ class StateStore:
         """Deletes, in the background, every database but the one that the durable `manifest` names."""
         for generation in self._generations():
             if generation != manifest.generation:
-                self._remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
-
-    def _new_draft(self, size: int, reserve: int) -> SnapshotDraft:
-        """Creates the temporary file for a snapshot of about `size` bytes, which must leave `reserve` bytes free.
-
-        Raises: `StorageFull`, `Unavailable`.
-        """
-        self._drafts += 1
-        try:
-            self._require_space(size + reserve)
-            return SnapshotDraft(self._disk, f"{self.directory}/snapshot-{self._drafts}")
-        except OSError as error:
-            raise storage_error(error, action=f"a snapshot in {self.directory}") from error
-
-    def _complete(
-        self, draft: SnapshotDraft, check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot
-    ) -> None:
-        """Runs `check` on the written `draft` in the background, and passes the finished snapshot to `on_done`.
-
-        If the check fails, it deletes the draft and passes the error.
-        """
-
-        def done(result: Checkpoint | RaftCacheError) -> None:
-            if isinstance(result, Checkpoint):
-                on_done(SnapshotFile(self._disk, draft, result, self._remove))
-            else:
-                self._discard(draft)
-                on_done(result)
-
-        self._start("snapshot check", check, done)
-
-    def _discard(self, draft: SnapshotDraft) -> None:
-        """Closes an unfinished snapshot, and deletes it in the background."""
-        draft.close()
-        self._remove(draft.directory)
-
-    def _remove(self, path: str) -> None:
-        """Deletes the directory `path` in the background. It ignores errors: the next start deletes what is left."""
-
-        def work(task: BackgroundTask) -> Continuation:
-            with self._removal_lock, suppress(OSError):
-                remove_tree(self._disk, path)
-            return do_nothing
-
-        self._tasks.start("removal", work, do_nothing)
-
-    def _start_reader(
-        self, name: str, pin: PinnedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone
-    ) -> None:
-        """Runs `read`, which reads the commit `pin`, as the background task `name`. When it has ended, however that
-        happens, the pin is released and `on_done` is called.
-        """
-        self._readers += 1
-
-        def done(error: RaftCacheError | None) -> None:
-            pin.release()
-            self._readers -= 1
-            on_done(error)
-
-        self._start(name, read, done)
-
-    def _start(
-        self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]
-    ) -> None:
-        """Runs `work` as the background task `name`, and passes its result or its error to `on_done` on the event loop.
-
-        If the task is cancelled first, `on_done` receives `Unavailable`.
-        """
-
-        def run(task: BackgroundTask) -> Continuation:
-            try:
-                return partial(on_done, work(task))
-            except (RaftCacheError, OSError) as error:
-                return partial(on_done, storage_error(error, action=f"the {name} of {self.directory}"))
-
-        cancelled = Unavailable(f"the {name} was cancelled, because the replica's state was closed or replaced")
-        self._tasks.start(name, run, partial(on_done, cancelled))
+                self._tasks.remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
 
     @contextmanager
     def _losing_state(self) -> Iterator[None]:

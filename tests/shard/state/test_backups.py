@@ -19,7 +19,7 @@ from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.storage.backup.state_copy import BackupCopy
-from raftcache.storage.state import store
+from raftcache.storage.state import copies
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.watch_stream import Stream
 
@@ -30,7 +30,7 @@ DAY_MS = 86_400_000
 @pytest.fixture
 def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
     """A cluster whose backup copies go to a real directory, because its disks are simulated."""
-    monkeypatch.setattr(store, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
+    monkeypatch.setattr(copies, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
     yield (nodes := InProcessCluster(3))
     for node in nodes:
         node.engine.backups.close()
@@ -109,7 +109,7 @@ def test_a_stuck_disk_leaves_the_backup_to_another_node(
     nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup uses another node if the preferred one's disk is stuck, and later backups do not queue behind it."""
-    monkeypatch.setattr(store.StateStore, "begin_backup_copy", lambda *_: None)
+    monkeypatch.setattr(copies.StateCopies, "begin_backup_copy", lambda *_: None)
     monkeypatch.setattr(backups, "COPY_NS", 10**8)
     node = follower(nodes)
     for backup in (BACKUP, BACKUP + 1):

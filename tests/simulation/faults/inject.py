@@ -273,7 +273,7 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
                 path = replica.state.data_path
                 engine.lifecycle.rebuild(replica, "simulated", from_peers=True)
                 # A refusal that the disk has failed to store does not count.
-                if replica.state._sync_failure is None:
+                if replica.state._writer.sync_failure is None:
                     node.world.checker.count("states refused")
                     node.checkpoints.refused.add(path)
         case "transfer":

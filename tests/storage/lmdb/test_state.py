@@ -345,9 +345,9 @@ def test_a_backup_chooses_the_rate_of_its_copy_within_bounds(
 ) -> None:
     """No backup can pin the state's pages for ever, or copy faster than a snapshot."""
     store, pauses = Replica(home).bootstrap().store, []
-    store._config = replace(store._config, copy_bytes_per_second=128 << 20)
+    store.copies._config = replace(store.copies._config, copy_bytes_per_second=128 << 20)
     monkeypatch.setattr(BackgroundTask, "pause", lambda _, seconds: pauses.append(seconds))
-    with closing(home.loop.result_of(lambda done: store.begin_backup_copy(done, asked_mib << 20))) as copy:
+    with closing(home.loop.result_of(lambda done: store.copies.begin_backup_copy(done, asked_mib << 20))) as copy:
         assert pytest.approx(expected_mib << 20) == copy._file.tell() / sum(pauses)
 
 
@@ -355,7 +355,7 @@ def test_a_backup_chooses_the_rate_of_its_copy_within_bounds(
 def test_backup_that_is_read_slowly_pins_nothing(home: Home) -> None:
     """While a backup waits for its reader, checkpoints release their pages and the file does not grow."""
     replica = Replica(home).bootstrap()
-    copy = home.loop.result_of(replica.store.begin_backup_copy)
+    copy = home.loop.result_of(replica.store.copies.begin_backup_copy)
     assert isinstance(copy, BackupCopy)
     sizes = []
     for _ in range(20):
@@ -373,7 +373,7 @@ def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> Non
     assert store.open() is None
 
     with pytest.raises(StorageFull, match="needs"):
-        store.begin_incoming(FIRST, size=1000, digest=b"")
+        store.copies.begin_incoming(FIRST, size=1000, digest=b"")
 
 
 def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

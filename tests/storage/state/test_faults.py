@@ -122,7 +122,7 @@ def test_full_disk_during_a_receipt_is_told_to_the_sender(disk: SimulatedDisk, h
     """A snapshot chunk that finds no space raises `StorageFull`, and abandoning the snapshot removes its file."""
     snapshot = replica.snapshot()
     stream = b"".join(chunks_of(snapshot))
-    incoming = blank(home).store.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    incoming = blank(home).store.copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
     disk.inject("pwrite", errno.ENOSPC, path_part="replicas/2")
 
     with pytest.raises(StorageFull):
@@ -136,7 +136,9 @@ def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeyp
     """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, so that the log is not kept waiting."""
     snapshot = large_sender(home, 2 * SYNC_EVERY_BYTES).snapshot()
     chunks = chunks_of(snapshot)
-    incoming = blank(home).store.begin_incoming(snapshot.meta, size=sum(map(len, chunks)), digest=snapshot.digest)
+    incoming = blank(home).store.copies.begin_incoming(
+        snapshot.meta, size=sum(map(len, chunks)), digest=snapshot.digest
+    )
     syncs: list[str] = []
     monkeypatch.setattr(SimulatedFile, "fdatasync", lambda file: syncs.append(file.path))
     for chunk in chunks:

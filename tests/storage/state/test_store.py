@@ -227,7 +227,7 @@ def test_state_is_refused_even_on_a_full_disk(home: Home, replica: Replica, monk
     def full(*arguments: object) -> None:
         raise OSError(errno.ENOSPC, "no space")
 
-    monkeypatch.setattr("raftcache.storage.state.store.write_manifest", full)
+    monkeypatch.setattr("raftcache.storage.state.manifest.write_manifest", full)
     replica.store.refuse("it differs")
     with pytest.raises(Corruption, match="fetches a snapshot from its leader"):
         replica.reopen()
@@ -298,7 +298,7 @@ def test_interrupted_work_is_reported_and_leaves_nothing_behind(home: Home, repl
     """A caller that waits for a checkpoint hears of it exactly once, also if the state was closed meanwhile."""
     replica.put(b"b", b"1")
     results = replica.begin_checkpoint()
-    incoming = replica.store.begin_incoming(replica.meta, size=10, digest=b"")
+    incoming = replica.store.copies.begin_incoming(replica.meta, size=10, digest=b"")
     replica.store.close()
     home.loop.drain()
 
@@ -320,7 +320,7 @@ def test_old_database_is_removed_beside_the_loop(tmp_path: Path, monkeypatch: py
         threads.add(threading.current_thread())
         remove_tree(disk, path)
 
-    monkeypatch.setattr("raftcache.storage.state.store.remove_tree", removed)
+    monkeypatch.setattr("raftcache.storage.state.tasks.remove_tree", removed)
     replica.install(replica.snapshot())
     home.loop.run_until(lambda: "state-1" not in home.names(1))
     home.close()
@@ -331,7 +331,7 @@ def test_old_database_is_removed_beside_the_loop(tmp_path: Path, monkeypatch: py
 def test_destroyed_replica_leaves_no_files(home: Home, replica: Replica) -> None:
     """Nothing of a removed replica stays on the disk, whatever was in progress."""
     replica.begin_checkpoint()
-    replica.store.begin_incoming(FIRST, size=10, digest=b"")
+    replica.store.copies.begin_incoming(FIRST, size=10, digest=b"")
     replica.store.destroy()
     home.loop.run_until(lambda: home.disk.listdir(f"{home.root}/replicas") == [])
     replica.store.destroy()

@@ -1,0 +1,80 @@
+"""The background work on the files of one replica's state."""
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.storage.fs.background import (
+    BackgroundRunner,
+    BackgroundTask,
+    BackgroundTasks,
+    Continuation,
+    Post,
+    do_nothing,
+)
+from raftcache.storage.fs.disk import Disk, remove_tree
+from raftcache.storage.state.engine import PinnedCommit
+from raftcache.storage.state.snapshot_file import storage_error
+
+OnDone = Callable[[RaftCacheError | None], None]
+"""The callback that receives the error of a piece of background work, or None if it succeeded. It is called exactly
+once, on the event loop. After a `SyncFailed` the process must exit.
+"""
+
+_Result = TypeVar("_Result")
+
+
+class StateTasks(BackgroundTasks):
+    """Background tasks that report every outcome to a callback, with disk errors translated."""
+
+    def __init__(self, directory: str, disk: Disk, background: BackgroundRunner, post: Post) -> None:
+        super().__init__(background, post)
+        self.readers = 0
+        """The number of running tasks that each keep a commit pinned."""
+        self._directory = directory
+        self._disk = disk
+        self._removal_lock = threading.Lock()
+        """The lock that lets one thread at a time delete files, because one directory may contain another."""
+
+    def run(
+        self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]
+    ) -> None:
+        """Runs `work` as the background task `name`, and passes its result or its error to `on_done` on the event loop.
+
+        If the task is cancelled first, `on_done` receives `Unavailable`.
+        """
+
+        def guarded(task: BackgroundTask) -> Continuation:
+            try:
+                return partial(on_done, work(task))
+            except (RaftCacheError, OSError) as error:
+                return partial(on_done, storage_error(error, action=f"the {name} of {self._directory}"))
+
+        cancelled = Unavailable(f"the {name} was cancelled, because the replica's state was closed or replaced")
+        self.start(name, guarded, partial(on_done, cancelled))
+
+    def run_reader(self, name: str, pin: PinnedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone) -> None:
+        """Runs `read`, which reads the commit `pin`, as the background task `name`. When it has ended, however that
+        happens, the pin is released and `on_done` is called.
+        """
+        self.readers += 1
+
+        def done(error: RaftCacheError | None) -> None:
+            pin.release()
+            self.readers -= 1
+            on_done(error)
+
+        self.run(name, read, done)
+
+    def remove(self, path: str) -> None:
+        """Deletes the directory `path` in the background. It ignores errors: the next start deletes what is left."""
+
+        def work(task: BackgroundTask) -> Continuation:
+            with self._removal_lock, suppress(OSError):
+                remove_tree(self._disk, path)
+            return do_nothing
+
+        self.start("removal", work, do_nothing)
