@@ -4,7 +4,9 @@ Rules of this file:
 - `definite` is true only if the request certainly had no effect and never will. When in doubt, an error is indefinite;
 - `retryable` means that the same request may succeed later, perhaps on another node;
 - `reason` is the stable, machine-readable name. It is sent as `ErrorInfo.reason`. Messages may change, reasons do not;
-- `metadata` holds further facts for programs, such as the shard, the leader or a limit. All values are strings.
+- `metadata` holds further facts for programs, such as the shard, the leader or a limit. All values are strings;
+- code tells errors apart by their class, and never by their text or metadata. Where a reason is too coarse, a subclass
+  names a `case` of it.
 
 A test checks the table in `docs/using/errors.md` against these classes.
 """
@@ -21,6 +23,8 @@ class RaftCacheError(Exception):
 
     reason: ClassVar[str] = "INTERNAL"
     """The stable, machine-readable name of the error."""
+    case: ClassVar[str] = ""
+    """The name of a class that shares its base's `reason`. It travels as `metadata["case"]`, and may change."""
     definite: ClassVar[bool] = False
     """Whether the failed request certainly had no effect, and never will."""
     retryable: ClassVar[bool] = False
@@ -31,6 +35,8 @@ class RaftCacheError(Exception):
     """The shard that the request was for, or None if that is unknown."""
     node: str = ""
     """The address of the node that the request was last sent to. Empty if it was never sent."""
+    sent_by_node: bool = False
+    """Whether a node responded with this error. Otherwise it stems from the connection, a proxy or the client."""
     attempts: int = 0
     """The number of times that the client sent the request."""
     elapsed: float = 0.0
@@ -40,6 +46,8 @@ class RaftCacheError(Exception):
         super().__init__(message)
         self.message = message
         self.metadata: dict[str, str] = metadata or {}
+        if self.case:
+            self.metadata = self.metadata | {"case": self.case}
 
     def __reduce__(self) -> tuple[object, ...]:
         """Lets the error be pickled and copied without a call of its constructor.
@@ -54,11 +62,6 @@ def _unpickle(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheE
     """Recreates a pickled error of class `cls` without running its constructor."""
     return cls.__new__(cls, *args)
 
-
-RESPONSE_DROPPED = {"response": "dropped"}
-"""The metadata of an `OutcomeUnknown` error for a request that another node executed, but whose response it dropped."""
-NODE_LOCAL = {"scope": "node"}
-"""The metadata of an error whose cause lies in the one node that reports it, so that a client should try another."""
 
 # --- Bad input: refused before anything is proposed -------------------------------------------------------------
 
@@ -324,22 +327,118 @@ class DataDirectoryInUse(RaftCacheError):
     definite = True
 
 
+# --- Cases of a reason ------------------------------------------------------------------------------------------------
+# The state machine raises none of these, because its `Failure` keeps only the reason.
+
+
+class NotInCluster(Unavailable):
+    """The node has not been initialised, and has joined no cluster."""
+
+    case = "NOT_IN_CLUSTER"
+
+
+class InitInProgress(Unavailable):
+    """The node is still creating its first replicas. The caller of `INIT_NODE` waits and retries."""
+
+    case = "INIT_IN_PROGRESS"
+
+
+class NodeUnavailable(Unavailable):
+    """The cause lies only in the node that reports it, so a client tries another node."""
+
+    case = "NODE_UNAVAILABLE"
+
+
+class NodeOverloaded(Overloaded):
+    """The limit concerns only the node that reports it, so a client tries another node."""
+
+    case = "NODE_OVERLOADED"
+
+
+class WrongNode(IdentityMismatch):
+    """Another node than the expected one listens at a peer's address."""
+
+    case = "WRONG_NODE"
+
+
+class ResponseDropped(OutcomeUnknown):
+    """Another node has executed the request, but dropped its response."""
+
+    case = "RESPONSE_DROPPED"
+
+
+class ResponseFull(Unavailable):
+    """A forwarded read was skipped because the response was full. The forwarding node sends it again, at once if other
+    requests of the payload were served.
+    """
+
+    case = "RESPONSE_FULL"
+
+
+class PutResultsDiffer(Unavailable):
+    """The puts of a session's `PutMany` had different results, so some may have been applied, although the class is
+    `definite`. The sender must retry each put under its own sequence number to learn its result.
+    """
+
+    case = "PUT_RESULTS_DIFFER"
+
+
+class ShardWasSplit(PreconditionFailed):
+    """A backup has asked for a shard that a split has closed."""
+
+    case = "SHARD_WAS_SPLIT"
+
+
+class RedisRefusal(InvalidRequest):
+    """A single Redis server would accept the request. The message is the whole reply, including its error code."""
+
+    case = "REDIS_REFUSAL"
+
+
+class DatabaseKindChanged(Unavailable):
+    """A Redis request was made for a pinned database and finds a sharded one, or the reverse."""
+
+    case = "DATABASE_KIND_CHANGED"
+
+
+class CollectionChanged(Overloaded):
+    """Another write has changed a collection while Redis commands were reading it. The leader runs them again."""
+
+    case = "COLLECTION_CHANGED"
+
+
+class Contended(Overloaded):
+    """The leader has given up on Redis commands because other clients kept changing their keys."""
+
+    case = "CONTENDED"
+
+
+# --- Errors that arrive from elsewhere --------------------------------------------------------------------------------
+
+_CLASSES: dict[tuple[str, str], type[RaftCacheError]] = {
+    (cls.reason, cls.case): cls
+    for cls in list(globals().values())
+    if isinstance(cls, type) and issubclass(cls, RaftCacheError)
+}
+"""The classes of this module, by reason and case. Subclasses that are defined elsewhere never leave their process."""
+
+
 def error_classes() -> dict[str, type[RaftCacheError]]:
-    """Returns the error classes that can be sent over the network, by `reason`. These are the classes of this module;
-    subclasses defined elsewhere never leave their process.
-    """
-    found: dict[str, type[RaftCacheError]] = {}
-    pending: list[type[RaftCacheError]] = [RaftCacheError]
-    while pending:
-        cls = pending.pop()
-        if cls.__module__ == __name__:
-            found[cls.reason] = cls
-        pending.extend(cls.__subclasses__())
-    return found
+    """Returns the class of each reason that can be sent over the network."""
+    return {reason: cls for (reason, case), cls in _CLASSES.items() if not case}
 
 
-def error_from_reason(reason: str, message: str, metadata: dict[str, str] | None = None) -> RaftCacheError:
-    """Rebuilds an error that was received over the network. An unknown `reason` gives a plain `RaftCacheError`, which
-    is indefinite.
+def error_from_reason(
+    reason: str, message: str, metadata: dict[str, str] | None = None, *, definite: bool | None = None
+) -> RaftCacheError:
+    """Rebuilds an error that was received over the network, or stored as a `Failure`.
+
+    An unknown case, of a newer release, gives the class of its reason. An unknown reason is put before the message, and
+    gives `Unavailable` if the error is `definite`, `OutcomeUnknown` if it is not, and a plain `RaftCacheError` if the
+    caller does not say.
     """
-    return error_classes().get(reason, RaftCacheError)(message, metadata=metadata)
+    cls = _CLASSES.get((reason, (metadata or {}).get("case", ""))) or _CLASSES.get((reason, ""))
+    if cls is None:
+        cls = RaftCacheError if definite is None else Unavailable if definite else OutcomeUnknown
+        message = f"{reason}: {message}"
+    return cls(message, metadata=metadata)

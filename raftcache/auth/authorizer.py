@@ -31,7 +31,15 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Privilege
 from raftcache.auth.table import AuthTable
 from raftcache.clock import Clock, SystemClock
-from raftcache.errors import NODE_LOCAL, Overloaded, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.errors import (
+    NodeOverloaded,
+    NodeUnavailable,
+    Overloaded,
+    PermissionDenied,
+    RaftCacheError,
+    Unauthenticated,
+    Unavailable,
+)
 from raftcache.ids import NO_USER, NODE_ADMIN, UserId
 
 DEFAULT_USER: Final = "default"
@@ -442,10 +450,9 @@ class Authorizer:
         if self.needs_table(login):
             return self._table_unusable()
         if login.unverified:
-            return Overloaded(
+            return NodeOverloaded(
                 "the password cannot be checked now, because too many from this address are waiting or memory is short; "
-                "try again in a moment",
-                metadata=dict(NODE_LOCAL),
+                "try again in a moment"
             )
         self.audit.record(
             AuditKind.REFUSAL,
@@ -461,16 +468,12 @@ class Authorizer:
         and tokens, or the catalog (shard 0) has not recently confirmed that the copy is up to date.
         """
         if self.state is TableState.NO_CLUSTER:
-            return Unavailable(_NO_CLUSTER, metadata=dict(NODE_LOCAL))
+            return NodeUnavailable(_NO_CLUSTER)
         if self.state is TableState.MISSING:
-            return Unavailable(
-                "this node has lost its copy of the users and roles, and waits for another node's",
-                metadata=dict(NODE_LOCAL),
-            )
-        return Unavailable(
+            return NodeUnavailable("this node has lost its copy of the users and roles, and waits for another node's")
+        return NodeUnavailable(
             "this node cannot reach the catalog (shard 0), so its copy of the users and roles may be out of date; "
-            "try another node",
-            metadata=dict(NODE_LOCAL),
+            "try another node"
         )
 
     # --- What may the client do? --------------------------------------------------------------------------------------

@@ -166,7 +166,7 @@ def _revoke(profile: Profile, timeout: float) -> CliError | None:
             admin.call_with_retries("RevokeToken", request, auth_pb2.RevokeTokenResponse)
     except (CliError, RaftCacheError) as error:
         # A node that itself refuses the token shows that it is void. A refused certificate shows nothing.
-        if isinstance(error, Unauthenticated) and "definite" in error.metadata:
+        if isinstance(error, Unauthenticated) and error.sent_by_node:
             return None
         return CliError(
             f"the token {profile.token_id} is deleted here, but could not be revoked: {error.message}",

@@ -338,5 +338,5 @@ def failure_of(reply: Reply) -> RaftCacheError | None:
     if isinstance(result, RaftCacheError):
         return result
     if isinstance(result, Failure):
-        return error_from_reason(result.reason, result.message)
+        return error_from_reason(result.reason, result.message, definite=True)
     return None

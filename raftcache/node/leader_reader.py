@@ -9,13 +9,12 @@ learns of the result, the caller must do one of these:
 - Have a read index from before the first read, and find that `LeaderReader.is_snapshot` holds.
 """
 
-from raftcache.errors import Corruption, InvalidRequest, Unavailable, UnsupportedVersion
+from raftcache.errors import Corruption, InvalidRequest, Unavailable, UnsupportedVersion, error_from_reason
 from raftcache.ids import ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
-from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import Failure, Get, GetResult, KeyEntry, ListKeys, Scan, ScanResult
 from raftcache.storage.state.engine import StateLost
@@ -88,7 +87,7 @@ class LeaderReader:
         except (Corruption, StateLost, UnsupportedVersion) as error:
             raise self._stop_replica(error) from error
         if isinstance(result, Failure):
-            raise error_of(result.reason, result.message, definite=True)
+            raise error_from_reason(result.reason, result.message, definite=True)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
         if self._has_moved() or machine.hid_early:
             self.is_snapshot = False
@@ -162,7 +161,7 @@ class LeaderReader:
         except (Corruption, StateLost, UnsupportedVersion) as error:
             raise self._stop_replica(error) from error
         if isinstance(result, Failure):
-            raise error_of(result.reason, result.message, definite=True)
+            raise error_from_reason(result.reason, result.message, definite=True)
         assert isinstance(result, ScanResult), f"a scan returned {type(result).__name__}"
         if self._has_moved():
             self.is_snapshot = False
@@ -177,7 +176,7 @@ class LeaderReader:
         self.check_leader()
         namespaces = self._machine.namespaces
         if refusal := namespaces.refusal(namespace):
-            raise error_of(refusal.reason, refusal.message, definite=True)
+            raise error_from_reason(refusal.reason, refusal.message, definite=True)
         if self._has_moved():
             self.is_snapshot = False
         return namespaces.key_set_tag_of(namespace)

@@ -23,7 +23,9 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import (
     Corruption,
+    InitInProgress,
     InvalidRequest,
+    NotInCluster,
     PreconditionFailed,
     RaftCacheError,
     StorageFull,
@@ -40,7 +42,7 @@ from raftcache.shard.raft_groups.bootstrap import create_first_replicas
 from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.reconcile.replicated_document import unpack_document
 from raftcache.shard.request import Reply, ReplySink, Request
-from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, IDENTIFY_NODE, INIT_IN_PROGRESS, INIT_NODE, JOIN_CLUSTER
+from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, IDENTIFY_NODE, INIT_NODE, JOIN_CLUSTER
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
@@ -257,7 +259,9 @@ class Node:
         """Returns the engine that runs this node's replicas. Raises: `Unavailable` if the node belongs to no cluster,
         or was removed from it.
         """
-        if self.engine is None or self.engine.registry.removed:
+        if self.engine is None:
+            raise NotInCluster(self.not_member_reason())
+        if self.engine.registry.removed:
             raise Unavailable(self.not_member_reason())
         return self.engine
 
@@ -391,10 +395,8 @@ class Node:
         if self.node not in plan.nodes:
             raise InvalidRequest(f"node {self.node} is not in the plan of cluster {plan.cluster}")
         if self._init_running or self.initializing_cluster not in (None, plan.cluster):
-            under_way = INIT_IN_PROGRESS if self._init_running else None
-            raise Unavailable(
-                f"an init of node {self.node} is in progress; try again when it is done", metadata=under_way
-            )
+            refusal = InitInProgress if self._init_running else Unavailable
+            raise refusal(f"an init of node {self.node} is in progress; try again when it is done")
         self._init_running = True
         try:
             known = self.load_plan()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from raftcache.clock import NS_PER_SECOND, Clock
-from raftcache.errors import Unavailable
+from raftcache.errors import NotInCluster, Unavailable
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import format_address, parse_address
 from raftcache.node.engine import Engine
@@ -95,7 +95,7 @@ class NodePeerHandler:
         """
         engine = self._engine
         if engine is None:
-            raise Unavailable("this node does not belong to a cluster yet")
+            raise NotInCluster("this node does not belong to a cluster yet")
         return engine.snapshots.receive(from_node, shard, message, size=size, digest=digest)
 
     def on_connected(self, node: NodeId, address: Address) -> None:

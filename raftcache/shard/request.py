@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Protocol
 
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.statemachine.operations import Operation, Result, SessionStamp
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
@@ -186,14 +186,6 @@ class Submitter(Protocol):
         """Starts the requests and returns at once. Each gets exactly one reply through `sink`, also if it fails."""
 
 
-RETRY_READ = {"again": "payload"}
-"""Error metadata that marks a forwarded read that was skipped because the response was full. The forwarding node sends
-it again, at once if other requests of the payload were served.
-"""
-
-
-def response_full_error() -> Unavailable:
-    """Returns the error for a forwarded read that was skipped because the response is full. The forwarding node retries
-    it.
-    """
-    return Unavailable("the replies did not fit into one message between nodes", metadata=RETRY_READ)
+def response_full_error() -> ResponseFull:
+    """Returns the error for a forwarded read that is skipped."""
+    return ResponseFull("the replies did not fit into one message between nodes")

@@ -29,7 +29,7 @@ from enum import IntEnum
 
 import msgspec
 
-from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCacheError, UnsupportedVersion
+from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCacheError, UnsupportedVersion, WrongNode
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
 
@@ -160,8 +160,10 @@ class HelloRefusal:
                 return UnsupportedVersion(self.explanation)
             case HelloRefusalReason.BUSY:
                 return Overloaded(self.explanation)
+            case HelloRefusalReason.TARGET:
+                return WrongNode(self.explanation)
             case _:
-                return IdentityMismatch(self.explanation, metadata={"refused": self.reason.name})
+                return IdentityMismatch(self.explanation)
 
 
 # --- Checks -----------------------------------------------------------------------------------------------------------

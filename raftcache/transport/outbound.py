@@ -28,6 +28,7 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
     UnsupportedVersion,
+    WrongNode,
 )
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import format_address
@@ -355,9 +356,7 @@ class OutboundLink:
         connection.abort(None)
         self._connection = None
         self.traffic.dial_failures += 1
-        self.address_taken = (
-            isinstance(error, IdentityMismatch) and error.metadata.get("refused") == HelloRefusalReason.TARGET.name
-        )
+        self.address_taken = isinstance(error, WrongNode)
         self.error = describe_peer_error(error)
         # Report each new reason: after a lost connection the dial is refused first, and later another node may answer.
         # A one-shot link only tells its caller: each retry has a new link, so a mistyped address would flood the

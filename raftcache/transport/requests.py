@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from raftcache.errors import (
-    RESPONSE_DROPPED,
     BatchTooLarge,
     DeadlineExpired,
     OutcomeUnknown,
     Overloaded,
     ProtocolError,
     RaftCacheError,
+    ResponseDropped,
     Unavailable,
     UnsupportedVersion,
 )
@@ -207,10 +207,9 @@ class InFlightRequests:
                 waiting.on_reply(Unavailable(f"{self._peer} and this node are not in one initialised cluster"))
             case ResponseStatus.TOO_LARGE:
                 waiting.on_reply(
-                    OutcomeUnknown(
+                    ResponseDropped(
                         f"{self._peer} served the request and dropped the response: it has more than {RESPONSE_BYTES_MAX} bytes, or "
-                        "too many responses are unsent",
-                        metadata=dict(RESPONSE_DROPPED),
+                        "too many responses are unsent"
                     )
                 )
 

@@ -14,7 +14,7 @@ from raftcache.auth.hashing import NODE_TOKEN_ID, matching_hash, new_token, toke
 from raftcache.auth.login import Login, login_from_header
 from raftcache.auth.roles import Access, Privilege
 from raftcache.auth.table import AuthTable
-from raftcache.errors import NODE_LOCAL, PermissionDenied, RaftCacheError, Unavailable
+from raftcache.errors import NodeUnavailable, PermissionDenied, RaftCacheError, Unavailable
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from tests.framework.auth import ADDRESS, AuthBench, cheap_hash, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock
@@ -232,7 +232,7 @@ def test_a_node_without_a_cluster_judges_only_its_own_tokens(bench: AuthBench) -
     ):
         with pytest.raises(Unavailable, match="no cluster") as raised:
             bench.authorizer.permissions(login, "test")
-        assert NODE_LOCAL == raised.value.metadata
+        assert isinstance(raised.value, NodeUnavailable)
 
 
 def test_sign_ins_and_refusals_are_audited_once_and_without_secrets(bench: AuthBench) -> None:

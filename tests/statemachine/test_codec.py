@@ -249,15 +249,16 @@ def error_classes() -> list[type[RaftCacheError]]:
 @pytest.mark.parametrize("kind", error_classes())
 def test_errors_travel_between_nodes(kind: type[RaftCacheError]) -> None:
     """Class, message and metadata of every error survive."""
-    decoded = decode_outcome(encode_outcome(kind("what happened", metadata={"shard": "3", "a": ""})))
+    error = kind("what happened", metadata={"shard": "3", "a": ""})
+    decoded = decode_outcome(encode_outcome(error))
     assert kind is type(decoded)
     assert isinstance(decoded, RaftCacheError)
-    assert ("what happened", {"shard": "3", "a": ""}) == (decoded.message, decoded.metadata)
+    assert ("what happened", error.metadata) == (decoded.message, decoded.metadata)
 
 
 def test_every_reason_belongs_to_one_class() -> None:
-    """No two error classes share a reason, so an error always decodes to its own class."""
-    reasons = [kind.reason for kind in error_classes()]
+    """No two error classes share a reason and a case, so an error always decodes to its own class."""
+    reasons = [(kind.reason, kind.case) for kind in error_classes()]
     assert sorted(set(reasons)) == sorted(reasons)
 
 

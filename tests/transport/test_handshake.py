@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, UnsupportedVersion
+from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, UnsupportedVersion, WrongNode
 from raftcache.ids import ClusterId, NodeId
 from raftcache.transport.handshake import (
     ANY_NODE,
@@ -160,7 +160,7 @@ def test_refusals_become_the_errors_that_the_dialer_reports() -> None:
         (HelloRefusalReason.VERSION, UnsupportedVersion),
         (HelloRefusalReason.BUSY, Overloaded),
         (HelloRefusalReason.CLUSTER, IdentityMismatch),
-        (HelloRefusalReason.TARGET, IdentityMismatch),
+        (HelloRefusalReason.TARGET, WrongNode),
     ):
         refusal = decode_refusal(encode_refusal(HelloRefusal(why, "because")))
         assert type(refusal.as_error()) is error

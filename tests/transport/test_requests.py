@@ -6,13 +6,13 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import (
-    RESPONSE_DROPPED,
     BatchTooLarge,
     DeadlineExpired,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
     RaftCacheError,
+    ResponseDropped,
     Unavailable,
 )
 from raftcache.ids import NodeId, ShardId
@@ -248,7 +248,7 @@ async def test_response_larger_than_any_is_an_unknown_outcome(monkeypatch: pytes
         two.pending[0](bytes(2 * MIB + 1))
         with pytest.raises(OutcomeUnknown, match="served the request") as caught:
             await asked
-        assert RESPONSE_DROPPED == caught.value.metadata
+        assert isinstance(caught.value, ResponseDropped)
 
 
 async def test_responses_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -> None:
@@ -264,7 +264,7 @@ async def test_responses_beyond_what_may_wait_are_dropped_and_the_link_goes_on()
         assert not any(connection.reading_paused for connection in two.network._listener.connections)
         results = await asyncio.gather(*asked, return_exceptions=True)
         assert responses[:2] == results[:2]
-        assert [OutcomeUnknown] * 3 == [type(result) for result in results[2:5]]
+        assert [ResponseDropped] * 3 == [type(result) for result in results[2:5]]
         assert responses[5:] == results[5:]
         assert not one.heard("disconnected", 2)
 

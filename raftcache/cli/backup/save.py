@@ -31,7 +31,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import Corruption, PreconditionFailed, RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError, ShardWasSplit
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import BackupBlock, blocks_of
@@ -260,9 +260,7 @@ class _SaveAttempt:
         """
         try:
             yield
-        except PreconditionFailed as error:
-            if "split_shard" not in error.metadata:
-                raise
+        except ShardWasSplit:
             self._split.add(of.shard)
             _release_copy(admin, of)
 

@@ -11,13 +11,20 @@ from raftcache.auth.roles import check_name
 from raftcache.catalog.settings import parse_replica_count
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.endpoints import check_address
-from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
 from raftcache.client.model.credentials import Credentials
-from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.errors import (
+    NotInCluster,
+    OutcomeUnknown,
+    PreconditionFailed,
+    RaftCacheError,
+    Unauthenticated,
+    Unavailable,
+)
 from raftcache.ids import SHARDS_MAX
 
 INIT_SECONDS = 60.0
@@ -261,8 +268,8 @@ def _existing_cluster(admin: AdminClient, wanted: list[str]) -> admin_pb2.GetClu
     """
     try:
         cluster = admin.cluster()
-    except CliError as failure:
-        if "does not belong to a cluster" in failure.message:
+    except EndpointsFailed as failure:
+        if any(isinstance(cause, NotInCluster) for cause in failure.causes):
             return None
         raise
     members = {node.peer_address for node in cluster.nodes}

@@ -122,10 +122,11 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
 def _check_count_reached(target: Target, replicas: str) -> None:
     """Raises a `CliError` if the cluster has too few hosts or zones to give each shard that many `replicas`."""
     with translate_errors(writes=False), AdminClient(target) as admin:
-        findings = admin.cluster().findings
-    for finding in findings:
-        # A node that is behind may still report on the previous count.
-        if finding.code in ("too_few_hosts", "too_few_zones") and finding.text.startswith(f"{replicas} replicas"):
+        cluster = admin.cluster()
+    if cluster.settings.get("replicas", cluster.default_settings["replicas"]) != replicas:
+        return  # This node is behind, and still reports on the previous count.
+    for finding in cluster.findings:
+        if finding.code in ("too_few_hosts", "too_few_zones"):
             raise CliError(
                 f"the setting is changed, but the shards have fewer than {replicas} replicas",
                 code=ExitCode.PRECONDITION,

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.connect import require_cluster
-from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.failure import CallFailure
@@ -353,15 +353,16 @@ class AdminClient:
         """Returns the error to raise after a call has failed on every endpoint. Its message lists the distinct
         reasons.
         """
+        causes = [failure.error for failure in failed]
         if all(failure.reason == Unavailable.reason and not failure.unreachable for failure in failed):
             # The nodes did respond, so the addresses are right.
-            return CliError(failed[0].error.message, code=ExitCode.UNAVAILABLE)
+            return EndpointsFailed(causes[0].message, causes)
         reasons = "; ".join(dict.fromkeys(failure.error.message for failure in failed))
         if any(failure.reason == Unauthenticated.reason for failure in failed):
             return Unauthenticated(reasons)
-        return CliError(
+        return EndpointsFailed(
             f"no node responds: {reasons}",
-            code=ExitCode.UNAVAILABLE,
+            causes,
             hint=f"the addresses come from {self._target.origin}; check that they are client addresses, and the TLS options",
         )
 

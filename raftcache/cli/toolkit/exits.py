@@ -7,7 +7,7 @@ Rules of this file:
 """
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 
@@ -53,6 +53,14 @@ class CliError(Exception):
         """Prints the message and the hint to standard error."""
         lines = [f"raftcache: {self.message}", *(f"  {line}" for line in self.hint.splitlines())]
         click.echo("\n".join(lines), err=True)
+
+
+class EndpointsFailed(CliError):
+    """A call has failed on every endpoint. `causes` has the error of each."""
+
+    def __init__(self, message: str, causes: Sequence[Exception], *, hint: str = "") -> None:
+        super().__init__(message, code=ExitCode.UNAVAILABLE, hint=hint)
+        self.causes = causes
 
 
 @contextmanager

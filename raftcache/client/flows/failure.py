@@ -212,6 +212,7 @@ def _failure_from_rpc_status(message: str, data: bytes) -> CallFailure | None:
 
 def _failure(error: RaftCacheError, *, definite: bool, retryable: bool, retry_after: float) -> CallFailure:
     """Builds the `CallFailure` for an error that a node sent, and sets the error's shard from its metadata."""
+    error.sent_by_node = True
     shard = error.metadata.get("shard", "")
     if shard.isdecimal():
         error.shard = int(shard)

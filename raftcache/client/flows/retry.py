@@ -31,13 +31,14 @@ from raftcache.client.model.options import ClientOptions
 from raftcache.client.model.results import CacheStats, Entry
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
-    NODE_LOCAL,
     DeadlineExpired,
     Fenced,
     IdentityMismatch,
     InvalidRequest,
     LeaseExpired,
     NamespaceChanged,
+    NodeOverloaded,
+    NodeUnavailable,
     NotLeader,
     QuotaExceeded,
     RaftCacheError,
@@ -234,7 +235,7 @@ class RetryState:
         routes, endpoint, reason = self._core.routes, self.endpoint, failure.error.reason
         self._causes[endpoint] = self._cause_of(failure)
         now_ns = self._core.clock.monotonic_ns()
-        if failure.unreachable or NODE_LOCAL.items() <= failure.error.metadata.items():
+        if failure.unreachable or isinstance(failure.error, NodeUnavailable | NodeOverloaded):
             return routes.on_unreachable(endpoint, now_ns)
         # The node has the same deadline, and may notice it first.
         if failure.timed_out or reason == DeadlineExpired.reason:

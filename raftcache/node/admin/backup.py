@@ -30,7 +30,7 @@ from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
 from raftcache.catalog.shard_change import NewShard
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable, WrongShard
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, ShardWasSplit, Unavailable, WrongShard
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
@@ -95,8 +95,8 @@ class BackupAdmin:
         Returns the copy's id and its age in milliseconds. The id is 0 until the copy is ready, and the caller asks
         again.
 
-        Raises: `PreconditionFailed` if that node cannot make the copy, or if the shard was split, which the error's
-        metadata `split_shard` then says; `Unavailable` while a split is still filling the shard.
+        Raises: `PreconditionFailed` if that node cannot make the copy; `ShardWasSplit`; `Unavailable` while a split
+        is still filling the shard.
         """
         self._check_copy(backup, shard, node)
         registry = self._node.require_engine().registry
@@ -107,8 +107,7 @@ class BackupAdmin:
             # Only an open shard serves this read, so no copy is older than the shard's opening.
             index_min = (await self._read_barrier(shard)).index
         except WrongShard as error:
-            message = f"shard {shard} was split, and its keys are in the two new shards"
-            raise PreconditionFailed(message, metadata={"split_shard": str(shard)}) from error
+            raise ShardWasSplit(f"shard {shard} was split, and its keys are in the two new shards") from error
         status = await self._peers.call(
             node, MAKE_BACKUP_COPY, MakeCopyRequest(backup, shard, index_min, bytes_per_second)
         )

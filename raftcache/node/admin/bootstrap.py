@@ -20,13 +20,13 @@ from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, initial_m
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.catalog.settings import DEFAULTS, parse_replica_count
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.errors import InitInProgress, InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
 from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.raft_groups.bootstrap import session_limits
-from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, INIT_IN_PROGRESS, INIT_NODE
+from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, INIT_NODE
 from raftcache.shard.settings import MS
 
 INIT_SHARD_TIMEOUT_NS = 500 * MS
@@ -135,8 +135,8 @@ class ClusterBootstrap:
         while True:
             try:
                 await self._peers.call_address(address, INIT_NODE, payload, give_up_ns)
-            except Unavailable as refusal:
-                if refusal.metadata != INIT_IN_PROGRESS or clock.monotonic_ns() >= give_up_ns:
+            except InitInProgress:
+                if clock.monotonic_ns() >= give_up_ns:
                     raise
                 await asyncio.sleep(POLL_SECONDS)
             else:

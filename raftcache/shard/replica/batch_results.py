@@ -7,15 +7,10 @@ requests, and one request may have several results.
 
 from collections.abc import Iterator, Sequence
 
-from raftcache.errors import Unavailable, WrongShard
+from raftcache.errors import PutResultsDiffer, Unavailable, WrongShard
 from raftcache.ids import Revision, ShardId
 from raftcache.shard.request import Request
 from raftcache.statemachine.operations import Failure, PutMany, PutManyResult, Result, WriteResult
-
-RETRY_PUTS_SINGLY = {"puts": "one by one"}
-"""Error metadata that says that the puts of a session's `PutMany` had different results. The sender must retry each put
-under its own sequence number to learn them.
-"""
 
 
 def match_results(results: Sequence[Result], requests: Sequence[Request], shard: ShardId) -> list[Result | Unavailable]:
@@ -91,9 +86,7 @@ class _ResultReader:
         if isinstance(last, Failure) and 1 == len({type(single) is Failure and single.reason for single in singles}):
             # All failed for one reason, such as an expired session, so nothing was applied.
             return last
-        return Unavailable(
-            f"shard {self._shard}: the puts have different results; retry each by itself", metadata=RETRY_PUTS_SINGLY
-        )
+        return PutResultsDiffer(f"shard {self._shard}: the puts have different results; retry each by itself")
 
 
 def _split_result(result: PutManyResult, shard: ShardId) -> Iterator[Result]:

@@ -20,7 +20,7 @@ Rules of this file:
 from collections import deque
 from typing import Final
 
-from raftcache.errors import NotLeader, Overloaded, Unavailable
+from raftcache.errors import NotLeader, Overloaded, Unavailable, error_from_reason
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import RaftRole, ReadState
@@ -30,7 +30,6 @@ from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
 from raftcache.shard.request import Consistency, Request, response_full_error
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.ttl import needs_renewal
 from raftcache.statemachine.operations import Failure, Get, GetResult, Result, ScanResult, result_bytes
 from raftcache.time_budget import WorkBudget
@@ -267,7 +266,7 @@ class PendingReads:
         stale = request.consistency is Consistency.STALE
         age_ms = self._staleness.age_ms(now_ns) if stale else 0
         if isinstance(result, Failure):
-            refusal = error_of(result.reason, result.message, definite=True)
+            refusal = error_from_reason(result.reason, result.message, definite=True)
             self._pending.refuse(request, refusal, self._shard)
         elif stale and self._may_miss_writes(result):
             self._refuse_unknown(request)

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
+from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable, error_from_reason
 from raftcache.ids import NO_USER, Index, ShardId, Term, UserId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import LogEntry
@@ -28,7 +28,6 @@ from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Command,
@@ -370,7 +369,7 @@ class PendingWrites:
                 batch, self._proposed[entry.index, entry.term] = batch[: len(outcomes)], batch[len(outcomes) :]
             for request, result in zip(batch, outcomes, strict=True):
                 if isinstance(result, Failure):
-                    pending.refuse(request, error_of(result.reason, result.message, definite=True), shard)
+                    pending.refuse(request, error_from_reason(result.reason, result.message, definite=True), shard)
                 else:
                     pending.reply(request, result, shard, entry.index)
         for position in [

@@ -5,7 +5,7 @@ Rules of this file:
 - operations and results are encoded by the state machine's codec, as they are in the log;
 - a deadline travels as the time that is left, never as a clock reading;
 - a payload of replies has a size limit that only reads obey, because a write's result cannot be requested again. A read
-  that does not fit is refused with `RETRY_READ`, and mostly not even done (`ResponseBudget`). At least one read always
+  that does not fit is refused with `ResponseFull`, and mostly not even done (`ResponseBudget`). At least one read always
   fits, so the retries come to an end. But no read is done for a node that does not keep up with its responses; that
   node retries at its next tick;
 - a payload must parse to its last byte, or `ValueError` is raised. A newer format raises `UnsupportedVersion`.

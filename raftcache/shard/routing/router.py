@@ -22,12 +22,13 @@ from collections.abc import Callable, Iterable, Sequence
 
 from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import (
-    RESPONSE_DROPPED,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
     RaftCacheError,
     RecallPending,
+    ResponseDropped,
+    ResponseFull,
     SessionExpired,
     StorageFull,
     Unavailable,
@@ -44,7 +45,7 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.tracing import TracingSubmitter, start_forward_spans
-from raftcache.shard.request import RETRY_READ, Consistency, ReplySink, Request, Submitter
+from raftcache.shard.request import Consistency, ReplySink, Request, Submitter
 from raftcache.shard.routing.forwarding import (
     REPLY_BYTES_MAX,
     ForwardedReplySink,
@@ -154,7 +155,7 @@ class Router:
             operation = request.operation
             request.cost_bytes = operation.request_bytes()
             if operation.writes():
-                # Replies to reads are not counted: a read that does not fit is skipped and retried (`RETRY_READ`).
+                # Replies to reads are not counted: a read that does not fit is skipped and retried (`ResponseFull`).
                 request.reply_cost_bytes = min(
                     operation.reply_bytes_max(value_bytes_max), TRANSACTION_REPLY_BYTES_CEILING
                 )
@@ -454,7 +455,7 @@ class Router:
             result = reply.result
             if not isinstance(result, RaftCacheError) or not result.definite:
                 self._pending.reply(request, result, reply.shard, reply.index, reply.age_ms)
-            elif result.metadata == RETRY_READ:
+            elif isinstance(result, ResponseFull):
                 again.append(request)
             elif isinstance(result, RecallPending) and request.stamp is None:
                 request.started = False
@@ -478,7 +479,7 @@ class Router:
         """Handles forwarded requests that got no usable response. They are retried, except for writes that may have
         arrived, which get `OutcomeUnknown`.
         """
-        dropped = error.metadata == RESPONSE_DROPPED
+        dropped = isinstance(error, ResponseDropped)
         if to_leader and not dropped:
             self._registry.update_leader_hint(shard, None, self.retry_soon)
         reason = Unavailable(

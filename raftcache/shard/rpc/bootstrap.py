@@ -24,8 +24,3 @@ with its epoch (`pack_document`).
 
 FETCH_INIT_PLAN: Final = Rpc(19, None, bytes, timeout_ms=1500)
 """The RPC that returns the encoded initial metadata of the receiver's cluster, or no bytes if it has not saved that."""
-
-INIT_IN_PROGRESS: Final = {"init": "under way"}
-"""The error metadata with which a node refuses `INIT_NODE` while it is still creating its first replicas. The caller
-should wait and retry.
-"""

@@ -11,8 +11,7 @@ from struct import Struct, pack, unpack_from
 from struct import error as struct_error
 from typing import assert_never
 
-from raftcache import errors
-from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.errors import RaftCacheError, error_from_reason
 from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import Revision
 from raftcache.statemachine.model.results import (
@@ -388,26 +387,4 @@ def _decode_error(data: bytes) -> tuple[RaftCacheError, int]:
     for _ in range(count):
         name, at = _decode_text(data, at)
         metadata[name], at = _decode_text(data, at)
-    return error_of(reason, message, definite=bool(flags), metadata=metadata), at
-
-
-def error_of(
-    reason: str, message: str, *, definite: bool = False, metadata: dict[str, str] | None = None
-) -> RaftCacheError:
-    """Returns the exception that belongs to an error `reason`, as found in a `Failure` or received from another node.
-
-    An unknown reason, of a newer release, becomes `Unavailable` if the error is `definite` (the request had no effect),
-    and `OutcomeUnknown` otherwise. The message then includes the reason.
-    """
-    known = _BY_REASON.get(reason)
-    if known is None:
-        known = Unavailable if definite else OutcomeUnknown
-        message = f"{reason}: {message}"
-    return known(message, metadata=metadata)
-
-
-_BY_REASON: dict[str, type[RaftCacheError]] = {
-    found.reason: found
-    for found in vars(errors).values()
-    if isinstance(found, type) and issubclass(found, RaftCacheError)
-}
+    return error_from_reason(reason, message, metadata, definite=bool(flags)), at

@@ -11,6 +11,7 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.errors import (
     Corruption,
     InvalidRequest,
+    NotInCluster,
     OutcomeUnknown,
     Overloaded,
     PermissionDenied,
@@ -154,7 +155,7 @@ def test_a_change_goes_to_the_cluster_whose_status_was_read(run: Run, admin: Fak
 
 def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     """A watched status continues through failures until Ctrl-C."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet")
     naps = []
 
     def nap(seconds: float) -> None:
@@ -237,7 +238,7 @@ def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
     """Peers may be separate arguments or one list, and the cluster id is printed once every shard has a leader."""
     peers = ["a:1", "b:1", "c:1"]
     for arguments in (("--peers", "a:1,b:1,c:1"), ("a:1", "b:1", "c:1")):
-        admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+        admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
         electing = small_cluster()
         electing.shards[0].leader = 0
         admin.clusters = [electing, electing, small_cluster()]
@@ -250,7 +251,7 @@ def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
 
 def test_init_passes_the_replica_count_and_refuses_an_even_one(run: Run, admin: FakeAdmin) -> None:
     """An even count is refused with the reason before any node is asked."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     refused = run("init", "--endpoint", admin.address, "a:1", "--replicas", "4")
     assert (ExitCode.USAGE, True) == (refused.exit_code, "no more failures than 3" in refused.stderr)
     run("init", "--endpoint", admin.address, "a:1", "--replicas", "5")
@@ -261,14 +262,14 @@ def test_init_for_a_restore_says_whether_the_cluster_is_closed(run: Run, admin: 
     """A cluster that exists already stays as it is."""
     command = ("init", "--for-restore", "--endpoint", admin.address, "127.0.0.1:7401")
     assert "is open to clients" in run(*command).stderr
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet")
     assert "refuses clients until" in run(*command).stdout
     assert [True] == [request.for_restore for request in admin.changes]
 
 
 def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
     """The node that receives `init` counts as a member although only the others were named."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     said = run("init", "--endpoint", admin.address, "--peers", "b:1,c:1", "--shards", "1").stdout
     assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
     assert "will split its shards" in said
@@ -276,7 +277,7 @@ def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
 
 def test_init_leaves_the_shards_to_the_nodes_and_warns_of_one_host(run: Run, admin: FakeAdmin) -> None:
     """Without --shards the nodes pick the number."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     admin.clusters = [small_cluster()]
     for node in admin.clusters[0].nodes:
         node.host = "only"
@@ -289,7 +290,7 @@ def test_init_leaves_the_shards_to_the_nodes_and_warns_of_one_host(run: Run, adm
 @pytest.mark.slow
 def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdmin) -> None:
     """The cluster is created all the same. The command polls for at most half of the remaining timeout."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     electing = small_cluster()
     electing.shards[0].leader = 0
     admin.clusters = [electing]
@@ -300,7 +301,7 @@ def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdm
 
 def test_init_accepts_the_shard_counts_that_the_metadata_accepts(run: Run, admin: FakeAdmin) -> None:
     """A shard count that the nodes would refuse is refused locally, with the allowed range."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     refused = run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX + 1))
     assert ExitCode.USAGE == refused.exit_code
     assert f"{SHARDS_MAX + 1} is not in the range 1<=x<={SHARDS_MAX}" in refused.stderr
@@ -314,7 +315,7 @@ def test_init_accepts_the_shard_counts_that_the_metadata_accepts(run: Run, admin
 
 def test_init_retries_after_a_lost_response(run: Run, admin: FakeAdmin) -> None:
     """After a lost response `init` retries, with three attempts in all."""
-    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     admin.error = OutcomeUnknown("a node was silent")
     result = run("init", "--endpoint", admin.address, "a:1")
     assert (ExitCode.UNKNOWN, 2) == (result.exit_code, result.stderr.count("going on"))

@@ -3,11 +3,13 @@
 import copy
 import pickle
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 
 import grpc
 import pytest
 
+from raftcache import errors
 from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.model.errors import ConditionFailed
 from raftcache.client.model.results import Entry
@@ -60,6 +62,22 @@ def test_every_error_of_the_server_arrives_as_itself(reason: str, cls: type[Raft
         beside.error.shard,
     )
     assert reason == failure.reason
+
+
+@pytest.mark.parametrize("cls", [cls for cls in vars(errors).values() if getattr(cls, "case", "")])
+def test_a_case_arrives_as_itself_and_looks_like_its_reason(cls: type[RaftCacheError]) -> None:
+    """Only the class and the metadata distinguish a case from the plain error, even if the metadata is cut."""
+    plain = of_server(error_classes()[cls.reason]("x"), shard=4)
+    failure = of_server(cls("x", metadata={str(number): "" for number in range(20)}), shard=4)
+    assert (cls, True) == (type(failure.error), failure.error.sent_by_node)
+    assert status_code(plain.error) == status_code(failure.error)
+    assert plain == replace(failure, error=plain.error)
+
+
+@pytest.mark.parametrize("case", ["BRAND_NEW", errors.ResponseFull.case])
+def test_a_case_never_changes_the_reason(case: str) -> None:
+    """A case that is unknown, or belongs to another reason, is ignored."""
+    assert OutcomeUnknown is type(of_server(OutcomeUnknown("x", metadata={"case": case})).error)
 
 
 def test_hints_and_advice_come_along() -> None:

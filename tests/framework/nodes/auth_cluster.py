@@ -167,7 +167,7 @@ class AuthCluster:
             try:
                 return self.call(name, login, at=int(endpoint.rpartition(":")[2]), **fields)
             except RaftCacheError as error:
-                return CallFailure(error, definite=error.definite, retryable=type(error) is Unavailable)
+                return CallFailure(error, definite=error.definite, retryable=isinstance(error, Unavailable))
 
         self._monkeypatch.setattr(AdminClient, "_call", call)
         self._monkeypatch.setenv("RAFTCACHE_ENDPOINTS", "127.0.0.1:1")

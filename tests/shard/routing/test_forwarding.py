@@ -8,11 +8,12 @@ from raftcache.errors import (
     NotLeader,
     OutcomeUnknown,
     RaftCacheError,
+    ResponseFull,
     Unavailable,
     UnsupportedVersion,
 )
 from raftcache.ids import Index, Revision, ShardId, Slot
-from raftcache.shard.request import RETRY_READ, Consistency, Reply, Request
+from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import (
     REPLY_BYTES_MAX,
     decode_replies,
@@ -165,4 +166,4 @@ def test_what_a_write_returned_is_never_left_out() -> None:
     assert outcomes[0] == got[0], "one read is always let through, or asking again would never end"
     left_out = [outcome for outcome in got if isinstance(outcome, Unavailable)]
     assert 2 == len(left_out)
-    assert all(RETRY_READ == outcome.metadata for outcome in left_out)
+    assert all(isinstance(outcome, ResponseFull) for outcome in left_out)

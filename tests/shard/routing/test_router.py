@@ -7,20 +7,21 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import (
-    RESPONSE_DROPPED,
     Corruption,
     DeadlineExpired,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
     RaftCacheError,
+    ResponseDropped,
+    ResponseFull,
     Unavailable,
 )
 from raftcache.ids import Index, NodeId, Revision, ShardId, Slot
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
-from raftcache.shard.request import AGE_UNKNOWN_MS, RETRY_READ, Consistency, Reply, Request
+from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import decode_replies, encode_requests
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.messages import FORWARD
@@ -960,7 +961,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_responses(monkeypatch
             (reply,) = decode_replies(responses[0], [request])
             found.append((is_again(reply), type(reply.result)))
             waiting.pop(0)
-        assert [(True, Unavailable), (False, GetResult)] == found
+        assert [(True, ResponseFull), (False, GetResult)] == found
 
 
 @pytest.mark.slow
@@ -1062,7 +1063,7 @@ def test_a_leader_whose_response_was_dropped_still_leads() -> None:
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
         nodes.put(follower, b"k")
-        dropped = OutcomeUnknown("it carried it out and dropped the answer", metadata=dict(RESPONSE_DROPPED))
+        dropped = ResponseDropped("it carried it out and dropped the answer")
         nodes.hold_calls = lambda call: call.kind == FORWARD.number
         put, get = nodes.put(follower, b"k"), nodes.get(follower, b"k")
         nodes.hold_calls = lambda call: False
@@ -1411,7 +1412,7 @@ class _Lists(_Many):
 
 
 def is_again(reply: Reply) -> bool:
-    return isinstance(reply.result, Unavailable) and reply.result.metadata == RETRY_READ
+    return isinstance(reply.result, ResponseFull)
 
 
 def errors_of(asked: list[PendingRequest]) -> list[RaftCacheError]:

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.jobs import JobState
-from raftcache.errors import PreconditionFailed, Unavailable
+from raftcache.errors import PreconditionFailed, ShardWasSplit, Unavailable
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from tests.framework.nodes.cluster import SHARD, administer
 from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, LOWER, SplitCluster
@@ -20,7 +20,7 @@ def test_neither_a_filling_nor_a_closed_shard_is_copied() -> None:
     nodes.end_of(job)
     with pytest.raises(PreconditionFailed) as refusal:
         administer(nodes, node.administration.backups.copy(1, SHARD, node.node))
-    assert {"split_shard": "1"} == refusal.value.metadata
+    assert isinstance(refusal.value, ShardWasSplit)
 
 
 @pytest.mark.slow

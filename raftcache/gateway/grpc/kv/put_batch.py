@@ -22,6 +22,7 @@ from raftcache.errors import (
     NamespaceNotFound,
     NotLeader,
     OutcomeUnknown,
+    PutResultsDiffer,
     QuotaExceeded,
     RaftCacheError,
     RecallPending,
@@ -38,7 +39,6 @@ from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.status import fill_detail, status_code
 from raftcache.ids import ShardId
-from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.limits import all_fit
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slots_in
@@ -188,7 +188,7 @@ class PutBatch:
             return sequencer.take_ready()
         failure = failure_of(reply)
         if failure is not None and _needs_single_retries(failure, stamped=bool(self._puts.sessions)):
-            if failure.metadata == RETRY_PUTS_SINGLY:
+            if isinstance(failure, PutResultsDiffer):
                 self._maybe_applied.update(positions)
             return self._single_requests(positions)
         return self._store_results(positions, reply)
@@ -226,7 +226,7 @@ class PutBatch:
         """
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
-        error = error_from_reason(failure.reason, failure.message)
+        error = error_from_reason(failure.reason, failure.message, definite=True)
         refusal = _error_result(error, shard)
         self._gateway.count_batch_error(status_code(error).name, len(positions))
         for position in positions:
@@ -288,7 +288,7 @@ def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
     twice, and that only their client can take them to another shard.
     """
     if stamped:
-        return isinstance(failure, (NotLeader, RecallPending)) or failure.metadata == RETRY_PUTS_SINGLY
+        return isinstance(failure, (NotLeader, RecallPending, PutResultsDiffer))
     return isinstance(failure, WrongShard)
 
 

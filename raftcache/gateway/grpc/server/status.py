@@ -83,21 +83,21 @@ CODES: dict[type[RaftCacheError], StatusCode] = {
     ProtocolError: StatusCode.INTERNAL,
 }
 
-RETRY_DELAY_MS: dict[type[RaftCacheError], int] = {
+RETRY_DELAY_MS: dict[str, int] = {
     # A leader hint or a newer shard map exists already, and takes one round trip to fetch.
-    NotLeader: 20,
-    WrongShard: 20,
-    NamespaceChanged: 20,
+    NotLeader.reason: 20,
+    WrongShard.reason: 20,
+    NamespaceChanged.reason: 20,
     # An election takes one to two seconds. Several retries in that time notice its end soon.
-    Unavailable: 200,
+    Unavailable.reason: 200,
     # A full queue of this node drains in some tens of milliseconds.
-    Overloaded: 100,
+    Overloaded.reason: 100,
     # A slow client may drop its copy at any moment.
-    RecallPending: 20,
+    RecallPending.reason: 20,
     # An operator must free disk space.
-    StorageFull: 5_000,
+    StorageFull.reason: 5_000,
 }
-"""The delay before a retry that is suggested to clients for each retryable error, in milliseconds
+"""The delay before a retry that is suggested to clients for each retryable reason, in milliseconds
 (google.rpc.RetryInfo).
 """
 
@@ -128,7 +128,7 @@ def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
     code, message = status_code(error), _truncate(error.message, MESSAGE_BYTES_MAX)
     number: int = code.value[0]
     details = [_pack(_error_info(error, shard))]
-    delay_ms = RETRY_DELAY_MS.get(type(error), 0)
+    delay_ms = RETRY_DELAY_MS.get(error.reason, 0)
     if delay_ms:
         delay = duration_pb2.Duration(seconds=delay_ms // 1000, nanos=delay_ms % 1000 * 1_000_000)
         details.append(_pack(error_details_pb2.RetryInfo(retry_delay=delay)))

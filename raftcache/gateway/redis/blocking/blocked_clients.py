@@ -18,6 +18,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
+    DatabaseKindChanged,
     DeadlineExpired,
     OutcomeUnknown,
     PermissionDenied,
@@ -30,7 +31,7 @@ from raftcache.errors import (
 from raftcache.gateway.redis.blocking.feed import WaiterFeed
 from raftcache.gateway.redis.blocking.messages import TICK_NS, KeyWaiter
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.dispatcher import OTHER_KIND, RETRY_DELAY_SECONDS, Dispatcher
+from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.execution.command_table import CommandCall, Wait
 from raftcache.gateway.redis.execution.pacing import Steps
@@ -192,7 +193,7 @@ class _Blocked(BlockingCommand):
         attempt = self._take_attempt()
         if isinstance(error, OutcomeUnknown):
             is_transient = not attempt.writes
-        elif isinstance(error, StorageFull) or error.metadata == OTHER_KIND:
+        elif isinstance(error, (StorageFull, DatabaseKindChanged)):
             is_transient = False
         else:
             is_transient = error.retryable or isinstance(error, (DeadlineExpired, SessionExpired, SessionWindow))

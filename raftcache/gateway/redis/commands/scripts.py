@@ -49,7 +49,16 @@ from raftcache.gateway.redis.lua.speculation import (
     Speculator,
 )
 from raftcache.gateway.redis.protocol.packing import pack, unpack
-from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import (
+    CommandError,
+    EncodedReply,
+    UnknownCommand,
+    WrongArity,
+    is_error,
+    keyword,
+    refusal,
+    text,
+)
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
 from raftcache.node.relay import Relay
@@ -169,11 +178,11 @@ class _ScriptBridge:
             name = text(arguments[0]).lower()
             if name in UNSUPPORTED:
                 raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
-            if keyword(arguments[0]) in self._table.commands and not str(error).startswith("ERR wrong"):
-                raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
-            if str(error).startswith("ERR unknown"):
+            if isinstance(error, UnknownCommand):
                 raise CommandError("ERR Unknown Redis command called from script") from None
-            raise CommandError("ERR Wrong number of args calling Redis command from script") from None
+            if isinstance(error, WrongArity):
+                raise CommandError("ERR Wrong number of args calling Redis command from script") from None
+            raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
         if "noscript" in command.flags:
             raise CommandError("ERR This Redis command is not allowed from script")
         if command.writes and not self._writes:

@@ -25,11 +25,14 @@ from typing import Final
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
     BatchTooLarge,
+    Contended,
+    DatabaseKindChanged,
     DeadlineExpired,
     InvalidRequest,
     NamespaceNotFound,
     OutcomeUnknown,
     Overloaded,
+    PutResultsDiffer,
     QuotaExceeded,
     RaftCacheError,
     RecallPending,
@@ -45,7 +48,6 @@ from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRe
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.leader_call import (
-    CONTENDED,
     TOPIC,
     LeaderCall,
     decode_leader_result,
@@ -59,7 +61,6 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
-from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in, slots_in
 from raftcache.statemachine.operations import (
@@ -85,10 +86,6 @@ RETRY_DELAY_SECONDS: Final = 0.02
 RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 """How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
 thousands of slots can wait for minutes.
-"""
-OTHER_KIND: Final = {"redis": "other kind"}
-"""The metadata of the error for a request that was made for a pinned database and finds a sharded one, or
-the reverse.
 """
 
 
@@ -360,7 +357,7 @@ class Dispatcher:
         if len(puts.slot_requests) == 1:
             self._send_attempt(first, shard)
             return
-        # `ordered` keeps the node from retrying: it would take `RETRY_PUTS_SINGLY` for a refusal without effect.
+        # `ordered` keeps the node from retrying: it would take `PutResultsDiffer` for a refusal without effect.
         deadline_ns = first.begun_ns + self._timeout_ns
         self._submit(
             Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _session_stamp(first), ordered=True),
@@ -544,7 +541,7 @@ class Dispatcher:
                 self._succeed(slot_request, replies)
             return
         error = failure_of(reply)
-        if error is None or error.metadata == RETRY_PUTS_SINGLY:
+        if error is None or isinstance(error, PutResultsDiffer):
             error = OutcomeUnknown("the result of the write is not available")
         for slot_request in slot_requests:
             self._on_error(slot_request, error)
@@ -557,7 +554,7 @@ class Dispatcher:
         error, session, parts = failure_of(reply), merged.session, merged.parts
         if isinstance(reply.result, PutManyResult) and not reply.result.refused:
             self._succeed(merged, [OK] * len(puts.keys))
-        elif error is not None and error.metadata != RETRY_PUTS_SINGLY:
+        elif error is not None and not isinstance(error, PutResultsDiffer):
             self._on_error(merged, error)
         else:
             assert session is not None, "puts in flight have no session"
@@ -742,7 +739,7 @@ def _delete_replies(result: object) -> list[bytes]:
 def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     """Addresses a request to the namespace with this number, which now stores its database.
 
-    Raises: `Unavailable` if the request was made for the other kind of database, pinned or sharded, and is more than
+    Raises: `DatabaseKindChanged` if the request was made for the other kind of database, and is more than
     one command on one slot. It might lack the atomicity that it was promised.
     """
     pinned = is_pinned(namespace)
@@ -751,17 +748,17 @@ def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     elif slot_request.keys and len(set(slots_in(namespace, slot_request.keys))) == 1:
         slot_request.routed_slot = slot_in(namespace, slot_request.keys[0])
     else:
-        raise Unavailable("the database was converted or created again as another kind", metadata=OTHER_KIND)
+        raise DatabaseKindChanged("the database was converted or created again as another kind")
     slot_request.namespace = namespace
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     """Returns whether a request whose attempt failed with `error` should be sent again."""
-    if error.metadata == OTHER_KIND or (slot_request.blocking and not slot_request.in_doubt):
+    if isinstance(error, DatabaseKindChanged) or (slot_request.blocking and not slot_request.in_doubt):
         return False
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt
-    if error.metadata == CONTENDED:
+    if isinstance(error, Contended):
         return slot_request.in_doubt or slot_request.parts is None
     if isinstance(error, (StorageFull, Overloaded)):
         return slot_request.in_doubt

@@ -7,8 +7,7 @@ one slot, so there all commands are one request.
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.dispatch.dispatcher import OTHER_KIND
+from raftcache.errors import DatabaseKindChanged, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
@@ -176,7 +175,7 @@ class MultiSlotRequest:
         """Stores `error` as the reply of each command of one slot, and finishes the whole request after the last slot.
         The commands share one encoded error, so its memory is counted once.
         """
-        if self._is_divisible and error.metadata == OTHER_KIND and len(part.commands) <= IN_FLIGHT_MAX:
+        if self._is_divisible and isinstance(error, DatabaseKindChanged) and len(part.commands) <= IN_FLIGHT_MAX:
             self._repeat_by_key(part)
             return
         self.failure = error

@@ -4,20 +4,13 @@ The leader's state may advance while commands run. A page is therefore returned 
 version that the commands began with, so that they never see a mix of two versions.
 """
 
-from typing import Final
-
-from raftcache.errors import Overloaded
+from raftcache.errors import CollectionChanged
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.collections.pager import PageSource
 from raftcache.statemachine.model.collection_records import id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.operations import KeyEntry
-
-STALE_COLLECTION: Final = {"redis": "stale collection"}
-"""The metadata of the error which says that another write has changed a collection while commands were reading it. The
-executor then runs them again.
-"""
 
 
 class CollectionPages(PageSource):
@@ -39,7 +32,7 @@ class CollectionPages(PageSource):
     def read_page(self, number: int) -> bytes:
         """Returns the stored page with this number.
 
-        Raises: `Overloaded` with the metadata `STALE_COLLECTION` if the collection has changed; another
+        Raises: `CollectionChanged` if the collection has changed; another
         `RaftCacheError` beyond a limit, or if this node no longer leads.
         """
         stored = self.stored
@@ -47,9 +40,7 @@ class CollectionPages(PageSource):
         self._prefix = self._prefix or page_prefix(self._call.slot, id_of_root(stored.root))
         page = self._reader.page(stored, self._call.namespace, page_record_key(self._prefix, number))
         if page is None:
-            raise Overloaded(
-                "another client has changed the collection that the command reads", metadata=STALE_COLLECTION
-            )
+            raise CollectionChanged("another client has changed the collection that the command reads")
         self._meter.count_page_read(len(page))
         return page
 

@@ -18,7 +18,15 @@ from typing import Any, Final, Generic, TypeVar
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import (
+    SHARDED_HINT,
+    CommandError,
+    UnknownCommand,
+    WrongArity,
+    keyword,
+    refusal,
+    text,
+)
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_asked_key, check_key
 from raftcache.statemachine.model.results import ValueType
@@ -320,7 +328,7 @@ class CommandTable:
     def find(self, arguments: list[bytes]) -> RedisCommand[Any]:
         """Returns the command or subcommand that `arguments` name.
 
-        Raises: `CommandError` if it is unknown or the number of arguments is wrong.
+        Raises: `UnknownCommand`; `WrongArity`; another `CommandError` if the subcommand is unknown.
         """
         command = self.commands.get(arguments[0])
         if command is None:
@@ -370,12 +378,12 @@ def _unknown_command(arguments: list[bytes]) -> CommandError:
             break
         shown += b"'%b' " % argument[: 128 - len(shown)]
     rest = shown.decode("utf-8", "surrogateescape")
-    return CommandError(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
+    return UnknownCommand(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
 
 
 def wrong_arity(name: str) -> CommandError:
     """Returns Redis' error for a call of the command `name` with too many or too few arguments."""
-    return CommandError(f"ERR wrong number of arguments for '{name}' command")
+    return WrongArity(f"ERR wrong number of arguments for '{name}' command")
 
 
 def parse_integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:

@@ -29,6 +29,8 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
+    CollectionChanged,
+    Contended,
     DeadlineExpired,
     InvalidRequest,
     NamespaceNotFound,
@@ -41,10 +43,8 @@ from raftcache.errors import (
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.collection_pages import STALE_COLLECTION
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import (
-    CONTENDED,
     decode_leader_call,
 )
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
@@ -226,7 +226,7 @@ class LeaderExecutor:
             except Mispredicted:
                 run.reset()
             except RaftCacheError as refusal:
-                if refusal.metadata == STALE_COLLECTION and run.view is not None:
+                if isinstance(refusal, CollectionChanged) and run.view is not None:
                     self._on_conflict(batch, run.view.stored_keys())
                     return
                 if run.alone:
@@ -364,7 +364,7 @@ class LeaderExecutor:
         have read. A read-only call that has run outside its slot's queue now joins that queue. Any other batch first
         takes a latch, which delays conflicting writes.
 
-        Raises: `Overloaded` if the batch has had too many conflicts.
+        Raises: `Contended` if the batch has had too many conflicts.
         """
         batch.discard_run()
         if not batch.holds_slot:
@@ -372,7 +372,7 @@ class LeaderExecutor:
             return
         batch.conflicts += 1
         if batch.conflicts == CONFLICTS_MAX:
-            raise Overloaded("other clients keep changing the keys that the command reads", metadata=CONTENDED)
+            raise Contended("other clients keep changing the keys that the command reads")
         batch.latch = Latch(keys, self._gateway.clock.monotonic_ns() + LATCH_NS)
         self._request(batch, batch.commit_of([], [], stamped=False))
 

@@ -17,8 +17,6 @@ from raftcache.statemachine.operations import SessionStamp
 
 TOPIC: Final = b"redis.leader_call"
 """The relay topic under which leader calls are sent."""
-CONTENDED: Final = {"redis": "contended"}
-"""The metadata of the error for a call that gave up because other clients kept changing its keys."""
 
 CALL_HEAD_BYTES: Final = 512
 """An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""

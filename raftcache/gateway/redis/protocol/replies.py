@@ -9,10 +9,10 @@ from typing import Final
 
 from raftcache.errors import (
     DeadlineExpired,
-    InvalidRequest,
     PermissionDenied,
     QuotaExceeded,
     RaftCacheError,
+    RedisRefusal,
     StorageFull,
     Unauthenticated,
 )
@@ -31,8 +31,6 @@ WRONGTYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of 
 NULL_ARRAY: Final = object()
 """The reply of a command that has found nothing and otherwise returns an array. RESP2 has a nil of its own for that."""
 
-_VERBATIM: Final = {"redis": "verbatim"}
-"""The metadata that marks an error whose message is the whole text of the reply, including the error code."""
 
 _HEAD_BYTES: Final = 12
 """The bytes that RESP adds around a value of a few megabytes: its type, its length and the line ends."""
@@ -50,14 +48,22 @@ class CommandError(Exception):
     """
 
 
-def refusal(reply: str) -> InvalidRequest:
+class UnknownCommand(CommandError):
+    """The command table has no command of this name."""
+
+
+class WrongArity(CommandError):
+    """A command has too many or too few arguments."""
+
+
+def refusal(reply: str) -> RedisRefusal:
     """Returns an error for a request that a single Redis server would accept. `reply` is the whole text, including the
     error code.
 
     Programs written for Redis do not expect such an error. So, like every `RaftCacheError`, it undoes everything that
     the script or transaction did in that slot.
     """
-    return InvalidRequest(reply, metadata=_VERBATIM)
+    return RedisRefusal(reply)
 
 
 class EncodedReply:
@@ -140,7 +146,7 @@ def error_text(error: RaftCacheError) -> str:
     """
     if not error.definite:
         return f"UNCERTAIN the command may have taken effect, or may still: {error.message}"
-    if error.metadata == _VERBATIM:
+    if isinstance(error, RedisRefusal):
         return error.message
     if isinstance(error, QuotaExceeded):
         return (

@@ -37,7 +37,7 @@ def test_the_documented_table_is_that_of_the_code() -> None:
             documented[found[1]] = tuple(cells[1:5])
     expected = {}
     for reason, cls in ERRORS:
-        delay = RETRY_DELAY_MS.get(cls)
+        delay = RETRY_DELAY_MS.get(cls.reason)
         expected[reason] = (
             status_code(cls("")).name,
             "yes" if cls.definite else "no",
@@ -116,4 +116,4 @@ def test_retry_info_has_the_documented_delay() -> None:
         _, details = details_of(error_status_of(cls("")).details)
         retry = details["RetryInfo"]
         assert isinstance(retry, error_details_pb2.RetryInfo)
-        assert RETRY_DELAY_MS[cls] == retry.retry_delay.ToMilliseconds()
+        assert RETRY_DELAY_MS[cls.reason] == retry.retry_delay.ToMilliseconds()

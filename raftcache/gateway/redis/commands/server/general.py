@@ -6,7 +6,7 @@ from typing import Final
 
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer, wrong_arity
-from raftcache.gateway.redis.protocol.replies import CommandError, keyword
+from raftcache.gateway.redis.protocol.replies import CommandError, WrongArity, keyword
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
     try:
         command = client.table.find(arguments[2:])
     except CommandError as error:
-        known = str(error).startswith("ERR wrong number")
+        known = isinstance(error, WrongArity)
         problem = "number of arguments specified for command" if known else "command specified"
         raise CommandError(f"ERR Invalid {problem}") from None
     try:
