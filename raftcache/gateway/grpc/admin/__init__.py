@@ -4,6 +4,7 @@ right, convert messages, and call `node.admin`, which decides.
 - `service`: finds the handler of each method, and limits the size and number of calls.
 - `rules`: the right that each method needs, and whether it is audited.
 - `audit`: records changes in the audit log.
+- `messages`: copies fields between dataclasses and protobuf messages.
 - `auth`: the methods that manage access control.
 - `cluster`: the methods for the cluster, its nodes and its shards.
 - `jobs`: the methods that submit, list and cancel jobs.

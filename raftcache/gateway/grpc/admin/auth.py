@@ -2,7 +2,6 @@
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from dataclasses import asdict
 from enum import StrEnum
 from typing import Final, TypeVar
 
@@ -14,6 +13,7 @@ from raftcache.auth.roles import BUILTIN_ROLES, Access, ChannelGrant, KeyGrant, 
 from raftcache.auth.table import Token
 from raftcache.clock import Clock
 from raftcache.errors import InvalidRequest
+from raftcache.gateway.grpc.admin.messages import from_message, to_message
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.auth.table_updater import AuthChange
 from raftcache.node.admin.auth.users import PasswordAction
@@ -70,11 +70,13 @@ class AuthService:
         )
         newest = max([state.epoch for _, state in nodes if state], default=0)
         for entry, state in nodes:
-            node = response.nodes.add(node=entry.node, name=entry.name, alive=state is not None)
-            if state is not None:
-                node.enabled, node.required, node.epoch = state.enabled, state.required, state.epoch
-                node.table = "behind" if state.table == "current" and state.epoch < newest else state.table
-                node.plain_peer_port = state.plain_peer_port
+            if state is None:
+                response.nodes.add(node=entry.node, name=entry.name, alive=False)
+                continue
+            age = "behind" if state.table == "current" and state.epoch < newest else state.table
+            response.nodes.append(
+                to_message(auth_pb2.NodeAuthStatus, state, node=entry.node, name=entry.name, alive=True, table=age)
+            )
         return response
 
     async def enable_auth(
@@ -140,8 +142,8 @@ class AuthService:
 
         def message(name: str) -> auth_pb2.User:
             user = table.user(name)
-            return auth_pb2.User(
-                name=name, roles=user.roles, passwords=len(user.password_hashes), certificate_name=user.certificate_name
+            return to_message(
+                auth_pb2.User, user, omit=("id", "password_hashes"), name=name, passwords=len(user.password_hashes)
             )
 
         users, last = _page([request.name] if request.name else table.users, request.after, message)
@@ -238,37 +240,27 @@ def _page(names: Iterable[str], after: str, message: Callable[[str], Entry]) -> 
 
 def _change_message(change: AuthChange) -> auth_pb2.AuthChange:
     """Converts the outcome of a change of access control into its protobuf message."""
-    return auth_pb2.AuthChange(**asdict(change))
+    return to_message(auth_pb2.AuthChange, change)
 
 
 def _token_message(token_id: str, token: Token) -> auth_pb2.Token:
     """Converts what is stored of a token, except its hash, into its protobuf message."""
-    return auth_pb2.Token(
-        id=token_id,
-        user=token.user,
-        created_ms=token.created_ms,
-        expires_ms=token.expires_ms,
-        description=token.description,
-    )
+    return to_message(auth_pb2.Token, token, omit=("digest",), id=token_id)
 
 
 def _rights_message(role: Role) -> auth_pb2.Rights:
     """Converts the grants and privileges of a role into their protobuf message."""
-    message = auth_pb2.Rights(privileges=[privilege.value for privilege in role.privileges])
-    for grant in role.keys:
-        message.keys.add(access=grant.access.value, namespace=grant.namespace, prefix=grant.prefix)
-    for channels in role.channels:
-        message.channels.add(access=channels.access.value, prefix=channels.prefix)
-    return message
+    keys = [to_message(auth_pb2.KeyGrant, grant) for grant in role.keys]
+    channels = [to_message(auth_pb2.ChannelGrant, grant) for grant in role.channels]
+    return to_message(auth_pb2.Rights, role, keys=keys, channels=channels)
 
 
 def _to_role(rights: auth_pb2.Rights) -> Role:
     """Converts protobuf rights into a `Role`. Raises: `InvalidRequest` for an unknown access or privilege."""
-    return Role(
-        tuple(KeyGrant(_to_choice(Access, each.access), each.namespace, each.prefix) for each in rights.keys),
-        tuple(ChannelGrant(_to_choice(Access, each.access), each.prefix) for each in rights.channels),
-        tuple(dict.fromkeys(_to_choice(Privilege, each) for each in rights.privileges)),
-    )
+    keys = [from_message(KeyGrant, each, access=_to_choice(Access, each.access)) for each in rights.keys]
+    channels = [from_message(ChannelGrant, each, access=_to_choice(Access, each.access)) for each in rights.channels]
+    privileges = dict.fromkeys(_to_choice(Privilege, each) for each in rights.privileges)
+    return from_message(Role, rights, keys=tuple(keys), channels=tuple(channels), privileges=tuple(privileges))
 
 
 def _to_choice(choices: type[Choice], text: str) -> Choice:

@@ -7,6 +7,7 @@ from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.restore import decode_saved_table
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.restore import RestoreStage
+from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
@@ -75,17 +76,19 @@ class BackupService:
             auth=decode_saved_table(request.auth_table) if request.auth_table else AuthTable(),
             always_enabled=self._authorizer.always_enabled,
         )
-        return admin_pb2.BeginRestoreResponse(
+        return to_message(
+            admin_pb2.BeginRestoreResponse,
+            begun,
+            omit=("spec",),
             revision=begun.spec.revision,
             loaded=begun.spec.stage is not RestoreStage.LOADING,
-            access_control=begun.access_control,
-            notes=begun.notes,
         )
 
     async def restore_keys(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
         """Writes one batch of a backup's keys, or of its internal records such as fencing tokens, into the cluster that
         is being restored.
         """
+        # This runs for every key of a backup, for which `from_message` is too slow.
         keys = [
             SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms, of.is_root)
             for of in request.keys

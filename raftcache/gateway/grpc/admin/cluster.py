@@ -7,11 +7,12 @@ from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.diagnostics import finding_message
 from raftcache.gateway.grpc.admin.jobs import job_id_of, job_message
+from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.bootstrap import FirstAdmin
 from raftcache.node.admin.cluster import ClusterAdmin
-from raftcache.node.admin.model import ClusterInfo, ShardInfo
+from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.telemetry.events import redact_keys
 
 _ACTIONS = {
@@ -58,7 +59,7 @@ class ClusterService:
     async def join_node(self, request: admin_pb2.JoinNodeRequest, caller: AdminCaller) -> admin_pb2.JoinNodeResponse:
         """Adds the fresh node at the request's address to the cluster, and returns its node id."""
         joined = await self._admin.node_join(request.peer_address, caller.job_origin())
-        return admin_pb2.JoinNodeResponse(node=joined.node, description=joined.description)
+        return to_message(admin_pb2.JoinNodeResponse, joined)
 
     async def replace_node(
         self, request: admin_pb2.ReplaceNodeRequest, caller: AdminCaller
@@ -145,70 +146,37 @@ class ClusterService:
 
 def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
     """Converts the status of the cluster into its protobuf message."""
-    response = admin_pb2.GetClusterResponse(
-        cluster=info.cluster,
-        epoch=info.epoch,
-        jobs=[job_message(job) for job in info.jobs],
-        failure_tolerance=info.failure_tolerance,
-        healthy=info.healthy,
-        problems=info.problems,
-        notices=info.notices,
-        findings=[finding_message(finding) for finding in info.findings],
-        feature_level=info.feature_level,
-        settings=info.settings,
+    return to_message(
+        admin_pb2.GetClusterResponse,
+        info,
+        nodes=map(_node_message, info.nodes),
+        shards=map(_shard_message, info.shards),
+        jobs=map(job_message, info.jobs),
+        findings=map(finding_message, info.findings),
         default_settings=defaults_as_text(),
-        auth_enabled=info.auth_enabled,
     )
-    for node in info.nodes:
-        response.nodes.add(
-            node=node.node,
-            name=node.name,
-            peer_address=node.peer_address,
-            client_address=node.client_address,
-            admin_address=node.admin_address,
-            zone=node.labels.get("zone", ""),
-            rack=node.labels.get("rack", ""),
-            host=node.labels.get("host", ""),
-            state=node.state,
-            alive=node.alive,
-            version=node.version,
-            build=node.build,
-            started_ms=node.started_ms,
-            replicas=node.replicas,
-            leaders=node.leaders,
-            catalog_voter=node.catalog_voter,
-            feature_level=node.feature_level,
-        )
-    for shard in info.shards:
-        _fill_shard(response.shards.add(), shard)
-    return response
 
 
-def _fill_shard(message: admin_pb2.Shard, shard: ShardInfo) -> None:
-    """Copies the status of one shard (slot ranges, leader, Raft positions and replicas) into the protobuf `message`.
-    Counts that are unknown, and thus negative, are left unset.
-    """
-    message.shard = shard.shard
-    for lo, hi in shard.ranges:
-        message.ranges.add(lo=lo, hi=hi)
-    message.leader = shard.leader
-    message.leader_node = shard.leader_node
-    message.term = shard.term
-    message.commit_index = shard.commit_index
-    message.applied_index = shard.applied_index
-    message.failure_tolerance = shard.failure_tolerance
-    message.change = redact_keys(shard.change)
-    message.closed = shard.closed
-    if shard.keys >= 0:
-        message.keys = shard.keys
-        message.state_bytes = shard.state_bytes
-    for replica in shard.replicas:
-        entry = message.replicas.add(
-            replica=replica.replica,
-            node=replica.node,
-            membership=replica.membership,
-            role=replica.role,
-            match_index=replica.match_index,
-        )
-        if replica.lag_entries >= 0:
-            entry.lag_entries = replica.lag_entries
+def _node_message(node: NodeInfo) -> admin_pb2.Node:
+    """Converts the status of a node. Each label becomes a field."""
+    labels = {name: node.labels.get(name) for name in ("zone", "rack", "host")}
+    return to_message(admin_pb2.Node, node, omit=("labels", "election_timeout_ms", "free_bytes"), **labels)
+
+
+def _shard_message(shard: ShardInfo) -> admin_pb2.Shard:
+    """Converts the status of a shard. Its size stays unset if no replica reported it."""
+    return to_message(
+        admin_pb2.Shard,
+        shard,
+        ranges=[admin_pb2.SlotRange(lo=lo, hi=hi) for lo, hi in shard.ranges],
+        replicas=map(_replica_message, shard.replicas),
+        change=redact_keys(shard.change),
+        keys=shard.keys if shard.keys >= 0 else None,
+        state_bytes=shard.state_bytes if shard.keys >= 0 else None,
+    )
+
+
+def _replica_message(replica: ReplicaInfo) -> admin_pb2.Replica:
+    """Converts the status of a replica. An unknown lag stays unset."""
+    lag = replica.lag_entries if replica.lag_entries >= 0 else None
+    return to_message(admin_pb2.Replica, replica, omit=("votes", "replicates", "unreachable"), lag_entries=lag)

@@ -5,10 +5,11 @@ from dataclasses import asdict
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.gateway.grpc.admin.messages import from_message, to_message
 from raftcache.ids import NodeId
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
-from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, JournalEvent, redact_keys
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, redact_keys
 from raftcache.telemetry.names import EventLevel
 
 NAMES_MAX = 100
@@ -37,16 +38,16 @@ class DiagnosticsService:
             raise InvalidRequest(f"the limit must be at most {LIMIT_MAX}", metadata={"field": "limit"})
         if len(request.names) > NAMES_MAX:
             raise InvalidRequest(f"name at most {NAMES_MAX} events", metadata={"field": "names"})
-        wanted = EventFilter(
-            since_ms=request.since_ms,
+        wanted = from_message(
+            EventFilter,
+            request,
             level=_LEVELS[request.level].value,
             names=tuple(request.names),
-            node=request.node,
-            shard=request.shard if request.HasField("shard") else None,
             limit=request.limit or LIMIT_DEFAULT,
         )
         events, silent = await self._admin.diagnostics.events(wanted)
-        return events_message(events, silent)
+        messages = [to_message(admin_pb2.ClusterEvent, event, level=event.level.name.lower()) for event in events]
+        return admin_pb2.ListEventsResponse(events=messages, silent_nodes=silent)
 
     async def examine_node(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
         """Returns a JSON description of one node's settings and machine and, on request, its metrics. If the node
@@ -56,54 +57,21 @@ class DiagnosticsService:
             response = await self._admin.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:
             return admin_pb2.ExamineNodeResponse(error=redact_keys(error.message))
-        return admin_pb2.ExamineNodeResponse(facts=json.dumps(asdict(response.facts)), metrics=response.metrics)
+        return to_message(admin_pb2.ExamineNodeResponse, response, facts=json.dumps(asdict(response.facts)))
 
     async def get_load(self, _: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
         """Returns the rates of the nodes, namespaces and shards in the last 5 s."""
         load = await self._admin.diagnostics.load()
         response = admin_pb2.GetLoadResponse(shard_requests_per_second=load.shards)
         for node, figures in load.nodes.items():
-            response.nodes.add(
-                node=node,
-                operations_per_second=figures["operations_per_second"],
-                errors_per_second=figures["errors_per_second"],
-                request_p50_ms=figures["request_p50_ms"],
-                request_p99_ms=figures["request_p99_ms"],
-                fsync_p99_ms=figures["fsync_p99_ms"],
-                cpu_cores=figures["cpu_cores"],
-                connections=int(figures["connections"] or 0),
-            )
+            # The message selects among the figures. The others are for the console.
+            known = figures | {"node": node, "connections": int(figures["connections"] or 0)}
+            response.nodes.add(**{name: known[name] for name in admin_pb2.NodeRates.DESCRIPTOR.fields_by_name})
         for name, rates in load.namespaces.items():
             response.namespaces.add(name=name, **{f"{what}_per_second": rate for what, rate in rates.items()})
         return response
 
 
-def events_message(events: list[JournalEvent], silent: list[str]) -> admin_pb2.ListEventsResponse:
-    """Converts a list of events, and the names of the nodes that did not respond, into the response to `ListEvents`."""
-    response = admin_pb2.ListEventsResponse(silent_nodes=silent)
-    for event in events:
-        response.events.add(
-            id=event.id,
-            time_ms=event.time_ms,
-            level=event.level.name.lower(),
-            name=event.name,
-            node=event.node,
-            node_name=event.node_name,
-            count=event.count,
-            shards=event.shards,
-            fields=event.fields,
-        )
-    return response
-
-
 def finding_message(finding: Finding) -> admin_pb2.Finding:
     """Converts one problem or notice of `raftcache status` into its protobuf message."""
-    return admin_pb2.Finding(
-        code=finding.code,
-        severity=finding.severity,
-        text=finding.text,
-        advice=finding.advice,
-        since_ms=finding.since_ms,
-        node=finding.node,
-        shard=finding.shard if finding.shard >= 0 else None,
-    )
+    return to_message(admin_pb2.Finding, finding, shard=finding.shard if finding.shard >= 0 else None)

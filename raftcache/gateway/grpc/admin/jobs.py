@@ -13,6 +13,7 @@ from raftcache.catalog.jobs import (
 )
 from raftcache.catalog.restore import RestoreSpec
 from raftcache.errors import InvalidRequest
+from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
@@ -134,21 +135,6 @@ def job_id_of(submitted: SubmitResult) -> int:
 
 
 def job_message(job: Job) -> admin_pb2.Job:
-    """Converts the record of a job (a long-running change of the cluster, such as a replica move) into its protobuf
-    message.
-    """
-    return admin_pb2.Job(
-        id=job.id,
-        kind=job.kind,
-        what=job.what,
-        state=job.state.value,
-        by=job.origin.by,
-        reason=job.origin.reason,
-        key=job.origin.key,
-        submitted_ms=job.submitted_ms,
-        ended_ms=job.ended_ms,
-        done=job.done,
-        total=job.total,
-        note=redact_keys(job.note),
-        user=job.origin.user,
-    )
+    """Converts a job and its origin into one protobuf message."""
+    internal = ("spec", "origin", "progressed_ms", "retries")
+    return to_message(admin_pb2.Job, job, job.origin, omit=internal, note=redact_keys(job.note))

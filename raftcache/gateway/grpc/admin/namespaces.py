@@ -7,6 +7,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import InvalidRequest
+from raftcache.gateway.grpc.admin.messages import from_message, to_message
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import NamespaceInfo
@@ -120,46 +121,40 @@ def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
         raise InvalidRequest(
             f"the eviction {settings.eviction} is not known to this release", metadata={"field": "eviction"}
         )
-    return NamespaceChange(
-        settings.bytes_max if settings.HasField("bytes_max") else None,
-        settings.keys_max if settings.HasField("keys_max") else None,
-        _EVICTIONS[settings.eviction],
-        settings.default_ttl_ms if settings.HasField("default_ttl_ms") else None,
-        _PINNED[settings.kind],
+    return from_message(
+        NamespaceChange, settings, omit=("kind",), eviction=_EVICTIONS[settings.eviction], pinned=_PINNED[settings.kind]
     )
 
 
 def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
     """Converts a namespace's settings and usage statistics, in total and per shard, into its protobuf message."""
     namespace = info.namespace
-    message = admin_pb2.Namespace(
+    settings = to_message(
+        admin_pb2.NamespaceSettings,
+        namespace,
+        omit=("number", "name", "renamed_epoch", "suspended_epoch"),
+        bytes_max=_limit(namespace.bytes_max),
+        keys_max=_limit(namespace.keys_max),
+        eviction=_NUMBERS[namespace.eviction],
+        default_ttl_ms=namespace.default_ttl_ms or None,
+        kind=admin_pb2.NAMESPACE_KIND_PINNED if is_pinned(namespace.number) else admin_pb2.NAMESPACE_KIND_SHARDED,
+    )
+    shares = [
+        to_message(admin_pb2.NamespaceShare, share, bytes_max=_limit(share.bytes_max), keys_max=_limit(share.keys_max))
+        for share in info.shares
+    ]
+    return to_message(
+        admin_pb2.Namespace,
+        info,
+        omit=("namespace",),
         name=namespace.name,
-        settings=admin_pb2.NamespaceSettings(
-            bytes_max=_limit(namespace.bytes_max),
-            keys_max=_limit(namespace.keys_max),
-            eviction=_NUMBERS[namespace.eviction],
-            default_ttl_ms=namespace.default_ttl_ms or None,
-            kind=admin_pb2.NAMESPACE_KIND_PINNED if is_pinned(namespace.number) else admin_pb2.NAMESPACE_KIND_SHARDED,
-        ),
+        settings=settings,
+        shares=shares,
         pinned_slot=_slot(info),
         used_bytes=sum([share.used_bytes for share in info.shares]),
         keys=sum([share.keys for share in info.shares]),
-        hits=info.hits,
-        misses=info.misses,
-        evictions=info.evictions,
-        expirations=info.expirations,
-        silent_shards=info.silent_shards,
-        version=info.version,
+        statistics_hidden=False,
     )
-    for share in info.shares:
-        message.shares.add(
-            shard=share.shard,
-            used_bytes=share.used_bytes,
-            keys=share.keys,
-            bytes_max=_limit(share.bytes_max),
-            keys_max=_limit(share.keys_max),
-        )
-    return message
 
 
 def _slot(info: NamespaceInfo) -> int | None:
