@@ -687,21 +687,6 @@ class Raft:
         """Returns whether `peer` is another voter that is in sync, and so could take over. Only a leader may call it."""
         return peer != self.id and peer in self.configuration.voters and self.health_of(peer) is FollowerHealth.IN_SYNC
 
-    def request_snapshot(self, min_index: Index = Index(0)) -> None:
-        """Declares this replica's state machine lost (its log is intact), and asks the leader for a snapshot of at
-        least `min_index`.
-
-        Until the snapshot is installed, the replica votes and acknowledges entries, but neither campaigns nor serves
-        reads. A leader steps down.
-        """
-        self.log.state_lost, self.log.state_unverified = True, False
-        self._snapshot_wanted = max(min_index, Index(self.log.first_index() - 1))
-        if self.role is not RaftRole.FOLLOWER:
-            self._become_follower(self.term, NO_REPLICA)
-        self._drop_reads()
-        self._snapshot_request_pause = 0
-        self._maybe_request_snapshot()
-
     def report_unreachable(self, peer: ReplicaId) -> None:
         """Reports that messages to `peer` were probably lost. The leader stops pipelining to it, probes its log again,
         and cancels a leader transfer to it.

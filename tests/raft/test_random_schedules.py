@@ -228,8 +228,8 @@ class Schedule:
         if shell is not None and self.random.random() < 0.2 and len(self.cluster.running) > 2:
             if any(other.raft.snapshot_wanted for other in self.cluster.running):
                 return
-            shell.to_apply.clear()
-            self.attempt(shell, "request_snapshot", shell.log.first_index() - 1)
+            shell.lose_state()
+            self.cluster.post(shell.run())
 
     def unreachable(self) -> None:
         shell = self.some(RaftRole.LEADER)

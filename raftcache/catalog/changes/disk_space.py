@@ -89,23 +89,11 @@ class DiskBudget:
         self._reserved_bytes[host] = self._reserved_bytes.get(host, 0) + self._space.needed_bytes(shard)
 
 
-def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> None:
-    """Checks that the nodes have enough disk space for newly submitted jobs, such as replica moves and decommissions.
-
-    `before` and `after` are the cluster metadata without and with the new jobs. The replicas of older jobs are counted
-    first.
-    Raises: `PreconditionFailed` if a new job's replicas do not fit, or if a new drain would leave a shard with only
-    full nodes to lead it.
-    """
-    for _ in check_in_steps(before=before, after=after, space=space):
-        continue
-
-
 def check_in_steps(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> Iterator[None]:
     """Checks that the nodes have disk space for the jobs that are in the metadata `after` and not in `before`. It
     yields after every `STEP_REPLICAS` replicas, so that the caller can let the event loop run.
 
-    Raises: `PreconditionFailed` if a new job lacks disk space.
+    Raises: `PreconditionFailed` if a new job lacks disk space, or a drain would leave only full nodes to lead a shard.
     """
     # The changes that the new jobs have begun are yet to be checked, so they must not count as reserved.
     waiting = ClusterMetadata(after.cluster, after.epoch, after.nodes, before.shards)

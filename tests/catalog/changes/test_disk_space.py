@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.disk_space import STATE_COPIES, SpaceUsage, check_disk_space
+from raftcache.catalog.changes.disk_space import STATE_COPIES, SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.jobs import (
@@ -30,7 +30,7 @@ SPACE_FOR_ONE = REPLICA_BYTES + MIB
 
 def check(metadata: ClusterMetadata, spec: JobSpec, free_bytes: dict[int, int]) -> None:
     """Checks the submission of `spec` in a cluster with two shards of 100 MiB."""
-    check_disk_space(before=metadata, after=submit(metadata, spec), space=SpaceUsage(free_bytes, SIZES))
+    list(check_in_steps(before=metadata, after=submit(metadata, spec), space=SpaceUsage(free_bytes, SIZES)))
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job, submit_job
 from raftcache.catalog.changes.split import RETRIES_MAX, new_shard_step, with_split_aborted, with_split_finished
@@ -212,7 +212,7 @@ def test_closed_shard_needs_no_space_in_a_decommission() -> None:
     """A decommission is accepted although the closed shard would fit on no other node."""
     before = finish(step(submit(cluster(joined=1))))
     space = SpaceUsage(dict.fromkeys(before.nodes, 1 << 30), {PARENT: 1 << 30})
-    check_disk_space(before=before, after=submit(before, DecommissionSpec((NodeId(1),))), space=space)
+    list(check_in_steps(before=before, after=submit(before, DecommissionSpec((NodeId(1),))), space=space))
 
 
 def test_move_of_a_closed_shard_is_referred_to_its_children() -> None:
@@ -225,7 +225,7 @@ def test_node_is_drained_while_new_shards_start() -> None:
     """New shards that have no voters yet do not make the cluster refuse a drain."""
     starting = step(submit(cluster()))
     draining = submit(starting, DrainSpec((NodeId(1),)))
-    check_disk_space(before=starting, after=draining, space=SpaceUsage())
+    list(check_in_steps(before=starting, after=draining, space=SpaceUsage()))
     assert 2 == len(draining.open_jobs())
 
 

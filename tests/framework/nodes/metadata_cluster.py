@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import islice
 
-from raftcache.catalog.changes.disk_space import check_disk_space
+from raftcache.catalog.changes.disk_space import check_in_steps
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.changes.membership import with_change_finished
@@ -84,7 +84,7 @@ class MetadataCluster:
         """Submits the job that removes `nodes`, with the checks of `raftcache node decommission`."""
         with self._measure("submit"):
             submitted = submit_job(self.metadata, DecommissionSpec(tuple(nodes)), OPERATOR, self._now_ms)
-            check_disk_space(before=self.metadata, after=submitted, space=reported_space(self._stats))
+            list(check_in_steps(before=self.metadata, after=submitted, space=reported_space(self._stats)))
         self._commit(submitted)
 
     def settle(self) -> None:

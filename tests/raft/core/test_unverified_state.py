@@ -5,7 +5,7 @@ import pytest
 from raftcache.catalog.changes.membership import learner_lag
 from raftcache.errors import Unavailable
 from raftcache.ids import NO_REPLICA, ReplicaId
-from raftcache.raft.messages import AppendEntriesReply, Message, RaftRole, SnapshotRequest, TimeoutNow, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, Message, RaftRole, TimeoutNow, VoteReply
 from raftcache.raft.progress import FollowerHealth
 from tests.framework.raft.cluster import Cluster
 from tests.framework.raft.memory_storage import entry
@@ -45,14 +45,6 @@ def test_it_neither_campaigns_nor_asks_for_a_snapshot() -> None:
         solo.tick()
         sent += solo.turn()
     assert ([], RaftRole.FOLLOWER, NO_REPLICA) == (sent, solo.raft.role, solo.raft.leader)
-
-
-def test_it_asks_for_a_snapshot_once_its_state_is_declared_lost() -> None:
-    """An unverified replica whose state turns out to be lost asks its leader for a snapshot."""
-    solo = Solo(applied=0, state_unverified=True)
-    solo.step(heartbeat(2))
-    solo.raft.request_snapshot()
-    assert 1 == len(of(SnapshotRequest, solo.turn()))
 
 
 def test_transfer_to_it_ends_without_a_tick() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.errors import NotLeader, Unavailable
+from raftcache.errors import Unavailable
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import (
     AppendEntries,
@@ -91,8 +91,7 @@ def test_snapshot_inside_the_log_brings_the_state_and_keeps_the_log() -> None:
 def test_snapshot_from_before_the_log_does_not_bring_the_state_back() -> None:
     """Between such a snapshot and the log, entries would be missing."""
     solo = lost_state()
-    solo.raft.request_snapshot(Index(13))
-    for index in (9, 10, 12):
+    for index in (8, 9):
         solo.step(snapshot(index, 1))
     assert all(ready is None for ready in [solo.take().snapshot])
     assert solo.raft.snapshot_wanted
@@ -110,16 +109,6 @@ def test_snapshot_beyond_the_log_replaces_log_and_state() -> None:
     assert not ready.snapshot_keeps_log
     solo.raft.persisted(ready)
     assert (Index(20), Index(20), False) == (solo.raft.last_index, solo.raft.applied, solo.raft.snapshot_wanted)
-
-
-def test_leader_that_loses_its_state_steps_down() -> None:
-    """It cannot serve, so somebody else must."""
-    solo = Solo()
-    solo.lead()
-    solo.raft.request_snapshot(Index(0))
-    assert RaftRole.FOLLOWER is solo.raft.role
-    with pytest.raises(NotLeader):
-        solo.raft.propose(b"x")
 
 
 def test_leader_keeps_replicating_to_a_follower_that_asks_for_a_snapshot() -> None:

@@ -877,9 +877,8 @@ def test_status_counts_on_nobody_who_cannot_lead() -> None:
     nodes.put(leader, b"k")
     nodes.hold_snapshots = True
     for node in others(nodes, leader):
-        node.replica().raft.request_snapshot()
-        node.engine.ready_queue.add(node.replica())
-    nodes.run()
+        node.engine.lifecycle.rebuild(node.replica(), "its state differs", from_peers=True)
+    nodes.until(lambda: bool(nodes.held_snapshots), "a request for a snapshot")
     assert leader.server is not None
 
     def status() -> tuple[int, list[str]]:
