@@ -4,7 +4,8 @@ The speed of a shared machine varies within minutes, by more than most code chan
 samples in alternation. The result is the mean ratio of neighbouring samples, with its 95 % confidence interval. Both
 sides must be the same kind of build, compiled or interpreted.
 
-    --old TREE     compares this tree with another: CPU time per operation, event loop lag, failover, restart, new keys
+    --old TREE     compares this tree with another: CPU time per operation, event loop lag, failover, restart, new keys.
+                   It needs valkey-benchmark
     without it     compares variants of a load in this tree: with and without a session, a TTL, a quota
 """
 
@@ -14,6 +15,7 @@ import itertools
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -22,6 +24,9 @@ from benchmarks.load.loader import Requests
 from benchmarks.load.messages import framed
 from benchmarks.measure import prometheus
 from benchmarks.measure.systems import BATCH, CALL_SECONDS, GET, PUT, SHARD, Raftcache, raftcache_cluster
+from benchmarks.measure.valkey import RedisEndpoint
+from benchmarks.overview.redis_port import RedisLoad
+from benchmarks.overview.workloads import BY_NAME, PINNED, Workload
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.suite import failures, footprint, lag
 from benchmarks.suite.throughput import KEYS, SEED, VALUE, Plan, fill, keys_of, random_requests, unary
@@ -34,6 +39,11 @@ BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_SAMPLE = 100, 8, 400
 """The puts per batch, batches in flight and batches per sample. The puts in flight fit into `limits.session_window`."""
 RESTART_KEYS = 300_000
 NEW_KEYS = 1_000_000
+REDIS_LOADS = {
+    "SET": replace(BY_NAME["set-50"], keys=10_000, seconds=1),
+    "HSET": replace(BY_NAME["set-50"], operation="hset", keys=10_000, seconds=1),
+    "EVALSHA": replace(BY_NAME["lua-spread"], seconds=1),
+}
 
 Sampler = Callable[[], float]
 """A function that takes one sample and returns its value. Lower is better."""
@@ -88,7 +98,7 @@ def cpu_us(
 
 
 def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> None:
-    """Compares two clusters on CPU time per get and put, and, if `slow_count` is not 0, on event loop lag and failover
+    """Compares two clusters on CPU time per operation, and, if `slow_count` is not 0, on event loop lag and failover
     time.
     """
     loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
@@ -99,10 +109,39 @@ def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> Non
     for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
         what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
         both(what, count, cpu_us, path, loads[path], outstanding)
+    both(
+        "put of 16 KiB at 64, CPU us",
+        count,
+        cpu_us,
+        PUT,
+        random_requests(new, "put", keys_of(2000), bytes(16 << 10))[1],
+        64,
+    )
+    for name, workload in REDIS_LOADS.items():
+        compare(
+            f"{name} at a follower, 50 clients, CPU us", count, *(_redis_sampler(each, workload) for each in (old, new))
+        )
     if not slow_count:
         return
     both("mean lag of the event loops, puts at 256, ms", slow_count, _lag_ms, loads[PUT])
     both("kill -9 of the leader to the next write, s", slow_count, _failover_seconds)
+
+
+def _redis_sampler(system: Raftcache, workload: Workload) -> Sampler:
+    """Prepares `workload` at a follower, and returns a sampler of its CPU time in microseconds."""
+    leader = system.leader_node()
+    follower = next(node for node in system.cluster.nodes if node is not leader)
+    port = int(str(follower.settings["listen.redis"]).rpartition(":")[2])
+    load = RedisLoad(RedisEndpoint(port, system.processes()), workload, PINNED)
+    load.prepare()
+
+    def sample() -> float:
+        measured = load.sample()
+        if measured.problems or system.leader_node() is not leader:
+            raise InvalidSample(measured.problems or "the leader has changed")
+        return measured.cpu_us
+
+    return sample
 
 
 def _lag_ms(system: Raftcache, puts: Requests) -> float:
@@ -168,7 +207,7 @@ def main() -> None:
 
         @contextlib.contextmanager
         def filled(tree: Path | None, keys: int) -> Iterator[Raftcache]:
-            with raftcache_cluster(scratch / str(next(numbers)), release=tree) as system:
+            with raftcache_cluster(scratch / str(next(numbers)), release=tree, redis=PINNED) as system:
                 if keys:
                     fill(system, keys_of(keys))
                 yield system

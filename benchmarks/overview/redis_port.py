@@ -75,7 +75,8 @@ class RedisLoad:
         self._prefix = f"{'count' if workload.operation == 'script' else workload.value_bytes}:{workload.keys}:"
         key = f"{self._prefix}__rand_int__"
         self._set = ["SET", key, "__data__"]
-        self._command = self._set if workload.operation == "set" else ["GET", key]
+        writes = {"set": self._set, "hset": ["HSET", "hash", key, "__data__"]}
+        self._command = writes.get(workload.operation, ["GET", key])
         self._gets_per_second = 0.0
         """The rate of the last sample, from which the rate of the SETs beside the next one follows."""
 
