@@ -5,20 +5,12 @@ from typing import Final
 
 from raftcache.auth.roles import Access, Privilege, Role
 from raftcache.ids import UserId
+from raftcache.key_range import KeyRange, prefix_end
 
 NAMESPACES_CACHED_MAX: Final = 128
 """The most namespaces for which a user's merged rights are cached. A cluster has at most half as many, but clients can
 also name namespaces that do not exist.
 """
-
-KeyRange = tuple[bytes, bytes | None]
-"""The keys `[lo, hi)`. A `hi` of None means that there is no upper bound."""
-
-
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Returns the smallest key that sorts after all keys with this prefix, or None if there is no such key."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 class PrefixSet:

@@ -35,8 +35,7 @@ from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, Un
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.formats import JsonFormat
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
-from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 METADATA_KEY = b"metadata"
 """The key under which the catalog (shard 0) stores the cluster metadata."""

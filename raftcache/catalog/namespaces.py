@@ -21,9 +21,8 @@ from msgspec import Struct, structs
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
-from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, is_pinned, pinned_slot, serial_of
+from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, SlotRanges, is_pinned, pinned_slot, serial_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
-from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.namespaces import (
     DEFAULT_NAME,
     UNLIMITED,

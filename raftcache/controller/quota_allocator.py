@@ -36,8 +36,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE, EncodedReplicaUsage
 from raftcache.shard.settings import MS
-from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SHARD_WIDE, SlotRanges, is_pinned
 from raftcache.statemachine.operations import SetNamespaces
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
 

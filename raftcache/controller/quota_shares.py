@@ -11,8 +11,7 @@ the limit, whichever shards a step reaches.
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 
 MARGIN_PARTS: Final = 16

@@ -15,7 +15,7 @@ from raftcache.catalog.shard_change import ClosedShard
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SlotRanges
 
 SlotRange = tuple[int, int]
 """The half-open range of hash slots `[lo, hi)`."""

@@ -8,7 +8,7 @@ from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.node.namespace_sync import OnAdopted
 from raftcache.node.node import Node
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SlotRanges
 
 
 class NamespaceUpdater:

@@ -35,10 +35,11 @@ from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_client
 from raftcache.server.settings import client_limits, gateway_settings, kv_limits
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.telemetry import NodeTelemetry
-from raftcache.shard.replica.tracing import TraceRateLimit, TracingSubmitter
+from raftcache.shard.replica.tracing import TracingSubmitter
 from raftcache.shard.request import Submitter
 from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.time_budget import SharedBudget
+from raftcache.token_bucket import TokenBucket
 
 MESSAGE_SLACK_BYTES = 64 << 10
 """How far a gRPC message may exceed the largest valid request and still be received. The caller then gets the gateway's
@@ -131,9 +132,10 @@ def build_listeners(
     machine. Client connections may use file descriptors below `descriptors_max`.
     """
     clock, tracer = node.clock, telemetry.tracer
-    trace_limit = TraceRateLimit(clock, config.telemetry.traced_requests_per_second_max)
+    traced_max = config.telemetry.traced_requests_per_second_max
+    trace_limit = TokenBucket(burst=traced_max, per_second=traced_max)
     gateway = Gateway(
-        node=TracingSubmitter(submit, tracer, limit=trace_limit) if tracer.active else submit,
+        node=TracingSubmitter(submit, tracer, clock, limit=trace_limit) if tracer.active else submit,
         routes=build_routes(node, config.node.realm),
         clock=clock,
         kv_limits=kv_limits(config),

@@ -16,10 +16,11 @@ import pytest
 
 import raftcache
 from raftcache import AsyncClient, Client, ops, when
-from raftcache.client.model.keys import encode_key, encode_value, prefix_end, range_bounds
+from raftcache.client.model.keys import encode_key, encode_value, range_bounds
 from raftcache.client.model.options import Tls, parse_endpoints
 from raftcache.client.pipelines import AsyncPipeline, Pipeline
 from raftcache.errors import ConfigError, InvalidRequest
+from raftcache.key_range import prefix_end
 from raftcache.v1 import types_pb2
 
 SYNC_OF_ASYNC = {
@@ -315,12 +316,12 @@ def test_keys_may_be_text_and_values_may_not() -> None:
 
 
 @pytest.mark.parametrize(
-    ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b""), (b"", b""), (b"a\xfe", b"a\xff")]
+    ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", None), (b"", None), (b"a\xfe", b"a\xff")]
 )
-def test_a_prefix_ends_where_its_keys_end(prefix: bytes, end: bytes) -> None:
+def test_a_prefix_ends_where_its_keys_end(prefix: bytes, end: bytes | None) -> None:
     """The end of a prefix's range is right, also if its last byte is 0xff."""
     assert end == prefix_end(prefix)
-    assert (prefix, end) == range_bounds(prefix, None, None)
+    assert (prefix, end or b"") == range_bounds(prefix, None, None)
 
 
 def test_a_range_is_given_in_one_way() -> None:

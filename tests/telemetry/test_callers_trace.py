@@ -9,10 +9,11 @@ from google.protobuf.message import Message
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.messages import EntryKind, LogEntry
-from raftcache.shard.replica.tracing import REQUESTS_PER_PARENT_MAX, EntryTraces, TraceRateLimit, TracingSubmitter
+from raftcache.shard.replica.tracing import REQUESTS_PER_PARENT_MAX, EntryTraces, TracingSubmitter
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.token_bucket import TokenBucket
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.caller import Caller, get_item, put_item
@@ -42,7 +43,7 @@ def test_every_request_of_a_call_is_a_child_of_the_callers_span(
     """The caller has decided that the call is sampled, so the node's ratio of 0 does not count."""
     monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": SAMPLED})
     node, (tracer, exporter) = MemoryNode(), recorded(0.0)
-    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
+    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer, ManualClock()), tracing=True))
     assert not isinstance(caller.answer(method, message), ErrorStatus)
     parents = [(span.context.trace_id, span.parent.span_id) for span in exporter.get_finished_spans() if span.parent]
     assert [(TRACE, CALLER_SPAN)] * len(node.requests) == parents != []
@@ -52,18 +53,18 @@ def test_a_large_batch_adds_a_bounded_number_of_spans(monkeypatch: pytest.Monkey
     """The operations beyond the limit are served without a span."""
     monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": SAMPLED})
     node, (tracer, exporter) = MemoryNode(), recorded()
-    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
+    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer, ManualClock()), tracing=True))
     caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"%d" % number) for number in range(200)]))
     assert (200, REQUESTS_PER_PARENT_MAX) == (len(node.requests), len(exporter.get_finished_spans()))
 
 
 def test_callers_cannot_force_more_spans_than_the_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All requests are served. Those that are not sampled do not count, and the next second has a new allowance."""
+    """All requests are served. Those that are not sampled do not count, and time brings the allowance back."""
     node, clock, (tracer, exporter) = MemoryNode(), ManualClock(), recorded()
-    submitter = TracingSubmitter(node, tracer, limit=TraceRateLimit(clock, 3))
+    submitter = TracingSubmitter(node, tracer, clock, limit=TokenBucket(burst=3, per_second=3))
     caller = Caller(node, replace(node.gateway(), node=submitter, tracing=True))
     totals = []
-    for number, (pause_ms, flags) in enumerate([(0, "02"), (0, "03"), (0, "01"), (999, "01"), (1, "01")], 1):
+    for number, (pause_ms, flags) in enumerate([(0, "02"), (0, "03"), (0, "01"), (333, "01"), (667, "01")], 1):
         clock.advance_ms(pause_ms)
         monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": f"00-{TRACE:032x}-{number:016x}-{flags}"})
         caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"a"), get_item(b"b")]))
@@ -79,7 +80,7 @@ def test_a_batch_that_is_not_sampled_calls_the_sdk_at_most_once(
     monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": traceparent})
     node, (tracer, _) = MemoryNode(), recorded(0.0)
     monkeypatch.setattr(tracer, "_tracer", sdk := Mock(wraps=tracer._tracer))
-    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
+    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer, ManualClock()), tracing=True))
     caller.answer("Batch", kv_pb2.BatchRequest(operations=[get_item(b"a"), get_item(b"b")]))
     assert calls == sdk.start_span.call_count
 
@@ -103,7 +104,7 @@ def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[st
     assert follower.server is not None
     deadline_ns = follower.clock.monotonic_ns() + TIMEOUT_NS
     asked = PendingRequest(Request(0, Put(b"k", b"v"), slot_of(b"k"), deadline_ns, traceparent=traceparent))
-    TracingSubmitter(follower.server, tracer).submit([asked.request], asked)
+    TracingSubmitter(follower.server, tracer, ManualClock()).submit([asked.request], asked)
     nodes.until(lambda: bool(asked.replies), "the response to the put")
     assert isinstance(asked.result, WriteResult)
     spans = exporter.get_finished_spans()

@@ -5,6 +5,7 @@ readers assume. `bytearray` and `memoryview` are accepted for both.
 """
 
 from raftcache.errors import InvalidRequest
+from raftcache.key_range import prefix_end
 
 NAME_BYTES_MAX = 200
 """The maximum length of a cache key or tag that `cached` embeds in a key. Short keys are cheaper to store."""
@@ -48,14 +49,8 @@ def range_bounds(prefix: str | bytes | None, start: str | bytes | None, end: str
         if start is not None or end is not None:
             raise TypeError("give either prefix, or start and end")
         lo = _encode_bound(prefix)
-        return lo, prefix_end(lo)
+        return lo, prefix_end(lo) or b""
     return _encode_bound(start), _encode_bound(end)
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """Returns the smallest key that is greater than all keys with this prefix, or `b""` if there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
 
 
 def shorten_name(name: str) -> bytes:

@@ -126,10 +126,10 @@ class Http2Connection:
         """The number of concurrent streams that the peer accepts (its SETTINGS_MAX_CONCURRENT_STREAMS)."""
         self._recently_reset: dict[int, None] = {}
         """The ids of the streams that this end reset recently, oldest first."""
-        self._resets = floods.TokenBucket(floods.RESETS, now_ns)
-        self._control = floods.TokenBucket(floods.CONTROL, now_ns)
-        self._settings = floods.TokenBucket(floods.SETTINGS, now_ns)
-        self._windows = floods.TokenBucket(floods.WINDOWS, now_ns)
+        self._resets = floods.FloodGuard(floods.RESETS)
+        self._control = floods.FloodGuard(floods.CONTROL)
+        self._settings = floods.FloodGuard(floods.SETTINGS)
+        self._windows = floods.FloodGuard(floods.WINDOWS)
         self._handlers: tuple[Callable[[int, int, bytes], None], ...] = (
             self._on_data,
             self._on_headers,

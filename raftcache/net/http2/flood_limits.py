@@ -17,8 +17,8 @@ finished calls and time refill it. A peer whose bucket is empty gets ENHANCE_YOU
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.clock import NS_PER_SECOND
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM, ConnectionViolation
+from raftcache.token_bucket import TokenBucket
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,29 +53,21 @@ KiB sent earns as many tokens as a call.
 """
 
 
-class TokenBucket:
-    """A token bucket that limits how often the peer of one HTTP/2 connection may send a group of cheap frames, such as
-    PING or RST_STREAM, to protect against floods.
-    """
+class FloodGuard:
+    """Enforces one `FloodLimit` on one connection."""
 
-    __slots__ = ("_finished", "_left", "_limit", "_since_ns")
-
-    def __init__(self, limit: FloodLimit, now_ns: int) -> None:
+    def __init__(self, limit: FloodLimit) -> None:
         self._limit = limit
-        self._left = float(limit.burst)
-        self._since_ns = now_ns
+        self._bucket = TokenBucket(burst=limit.burst, per_second=limit.per_second)
         self._finished = 0
 
     def spend(self, now_ns: int, finished: int) -> None:
-        """Takes one token for a received frame, after refilling the bucket for the time passed and the calls completed.
-        `finished` is the connection's total of completed calls.
+        """Takes a token for a received frame. `finished` is the connection's total of completed calls.
 
-        Raises: `ConnectionViolation` if the bucket is empty, which means that the peer floods the connection.
+        Raises: `ConnectionViolation` if there is none.
         """
-        limit = self._limit
-        earned = (now_ns - self._since_ns) * limit.per_second / NS_PER_SECOND
-        earned += float((finished - self._finished) * limit.per_finished)
-        self._finished, self._since_ns = finished, now_ns
-        self._left = min(self._left + earned, float(limit.burst)) - 1.0
-        if self._left < 0:
-            raise ConnectionViolation(ENHANCE_YOUR_CALM, f"too many {limit.what}")
+        self._bucket.refill(now_ns, (finished - self._finished) * self._limit.per_finished)
+        self._finished = finished
+        if self._bucket.tokens < 1:
+            raise ConnectionViolation(ENHANCE_YOUR_CALM, f"too many {self._limit.what}")
+        self._bucket.tokens -= 1

@@ -18,12 +18,9 @@ from raftcache.catalog.shard_change import ClosedShard, NewShard
 from raftcache.ids import ShardId, Slot
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.statemachine.codec import PutRun, decode_batch
-from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 from raftcache.statemachine.operations import ImportRecords, OpenShard
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
-
-Ranges = tuple[tuple[Slot, Slot], ...]
-"""Half-open ranges `[lo, hi)` of slots, ascending."""
 
 
 class SlotClaims:
@@ -37,11 +34,11 @@ class SlotClaims:
         self._never_opened: set[ShardId] = set()
         """The new shards of which it is proven that they have accepted no write."""
 
-    def unclaimed(self, ranges: Ranges = ((Slot(0), Slot(SLOT_COUNT)),)) -> Ranges:
+    def unclaimed(self, ranges: SlotRanges = ((0, SLOT_COUNT),)) -> SlotRanges:
         """Returns the part of `ranges`, by default of all slots, that no shard has claimed."""
         return ranges_of(self._free.intersection(_slots_in(ranges)))
 
-    def claim(self, ownership: SlotOwnership, *, is_complete: bool) -> Ranges:
+    def claim(self, ownership: SlotOwnership, *, is_complete: bool) -> SlotRanges:
         """Claims and returns the slots to recover from the shard that `ownership` describes. These are its present or
         former slots that no newer shard has claimed. `is_complete` says that the shard is proven to have all its
         committed log entries.
@@ -52,7 +49,7 @@ class SlotClaims:
         self._free.difference_update(_slots_in(ranges))
         return ranges
 
-    def outdated(self, ownership: SlotOwnership, supplied: Ranges) -> Ranges:
+    def outdated(self, ownership: SlotOwnership, supplied: SlotRanges) -> SlotRanges:
         """Returns the slots in `supplied` that may lack recent writes. `supplied` are the slots recovered from the
         shard that `ownership` describes. Writes may be missing if a split gave a slot to a new shard, which is now
         lost.
@@ -69,7 +66,7 @@ class SlotClaims:
         return supplied if is_closed or supplied != ownership.ranges else ()
 
 
-def listed_slots(metadata: ClusterMetadata, shard: ShardId) -> Ranges:
+def listed_slots(metadata: ClusterMetadata, shard: ShardId) -> SlotRanges:
     """Returns the slots that the shard has according to `metadata`, or had until it was split. They are empty if the
     shard is not listed, or is listed as new.
     """
@@ -117,17 +114,17 @@ def infer_ownership(
     return SlotOwnership(shard, listed_slots(metadata, shard))
 
 
-def ranges_of(slots: Iterable[int]) -> Ranges:
+def ranges_of(slots: Iterable[int]) -> SlotRanges:
     """Returns the `slots` as the fewest half-open ranges."""
     runs = [list(run) for _, run in groupby(enumerate(sorted(slots)), key=lambda each: each[1] - each[0])]
     return tuple([(Slot(run[0][1]), Slot(run[-1][1] + 1)) for run in runs])
 
 
-def format_slots(ranges: Ranges) -> list[str]:
+def format_slots(ranges: SlotRanges) -> list[str]:
     """Returns each of the half-open `ranges` as text for operators, with its first and last slot: `7` or `0-8191`."""
     return [str(lo) if hi == lo + 1 else f"{lo}-{hi - 1}" for lo, hi in ranges]
 
 
-def _slots_in(ranges: Ranges) -> set[int]:
+def _slots_in(ranges: SlotRanges) -> set[int]:
     """Returns all slots of the half-open `ranges`."""
     return {slot for lo, hi in ranges for slot in range(lo, hi)}

@@ -34,13 +34,14 @@ from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.quorum import VoteResult, joint_vote
 from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
-from raftcache.server.offline.split_lineage import Ranges, SlotClaims, format_slots, listed_slots
+from raftcache.server.offline.split_lineage import SlotClaims, format_slots, listed_slots
 from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StateFile, StoppedNode
 from raftcache.server.offline.stored_metadata import newest_metadata
 from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, slot_of_record, table_end
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.slots import SlotRanges
 from raftcache.statemachine.tables.meta import (
     AppliedState,
     ShardPhase,
@@ -78,7 +79,7 @@ class RecoveredShard:
     """The keys that are missing because no survivor's state is intact."""
     refused: str = ""
     """Why a node had refused the state that was used, whose values may therefore be wrong; usually empty."""
-    slots: Ranges = ()
+    slots: SlotRanges = ()
     """The slots that are taken from this shard. They are fewer than it had if it was split, and one child survives."""
     knows_phase: bool = True
     """Whether the shard's own state says if it is filling, open or closed. If not, that was inferred."""
@@ -219,7 +220,7 @@ def _replaced_note(shard: ShardId) -> str:
     return f"shard {shard} is not used: it was split, and the new shards have all its slots"
 
 
-def _describe_outdated(slots: Ranges) -> str:
+def _describe_outdated(slots: SlotRanges) -> str:
     """Returns text for the operator which says that `slots` may lack the writes made since a split, because their new
     shard is lost. Returns "" if `slots` is empty.
     """
@@ -227,7 +228,7 @@ def _describe_outdated(slots: Ranges) -> str:
     return f"perhaps writes to the slots {names} since its split: their new shard is lost" if slots else ""
 
 
-def _keys_in(records: Records, slots: Ranges) -> int:
+def _keys_in(records: Records, slots: SlotRanges) -> int:
     """Returns the number of a state's records in the `slots`, without the pages of collections."""
     keys = (
         key for key, _ in records.scan(TABLE_DATA, table_end(TABLE_DATA)) if namespace_of(key) not in PAGE_NAMESPACES

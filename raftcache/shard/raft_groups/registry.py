@@ -23,8 +23,7 @@ from raftcache.raft.progress import replicates
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import FIND_LEADER
-from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 VISIT_QUIESCED_EVERY_TICKS = 25
 """Periodic work visits a quiesced replica once in this many ticks (2.5 s), and leaves it quiesced. The number is odd,

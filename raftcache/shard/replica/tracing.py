@@ -14,7 +14,7 @@ One sync or log entry serves many writes. Each sampled write gets its own spans 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.clock import Clock
 from raftcache.errors import NotLeader, RaftCacheError
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.messages import LogEntry
@@ -29,6 +29,7 @@ from raftcache.telemetry.names import (
     SPAN_REPLICATE,
 )
 from raftcache.telemetry.tracing import Span, Tracer
+from raftcache.token_bucket import TokenBucket
 
 REQUESTS_PER_PARENT_MAX = 128
 """The most requests that a node traces below one span of a caller. Without it, a sampled pipeline would put millions
@@ -113,40 +114,24 @@ def start_forward_spans(tracer: Tracer, requests: list[Request]) -> dict[Request
     }
 
 
-class TraceRateLimit:
-    """Limits the requests that a node traces in each second. Callers decide which requests are sampled, and tracing a
-    request takes several times the CPU time of serving it.
-    """
-
-    def __init__(self, clock: Clock, per_second: int) -> None:
-        self._clock = clock
-        self._per_second = per_second
-        self._second = 0
-        self._count = 0
-
-    def is_reached(self) -> bool:
-        """Returns whether no further request may be traced in the current second."""
-        second = self._clock.monotonic_ns() // NS_PER_SECOND
-        if second != self._second:
-            self._second, self._count = second, 0
-        return self._count >= self._per_second
-
-    def count(self) -> None:
-        """Counts one traced request against the limit."""
-        self._count += 1
-
-
 class TracingSubmitter:
     """A `Submitter` that wraps each request in a tracing span, as a child of its `traceparent`. It is used only while
     tracing is on.
     """
 
     def __init__(
-        self, node: Submitter, tracer: Tracer, *, forwarded: bool = False, limit: TraceRateLimit | None = None
+        self,
+        node: Submitter,
+        tracer: Tracer,
+        clock: Clock,
+        *,
+        forwarded: bool = False,
+        limit: TokenBucket | None = None,
     ) -> None:
-        """Wraps `node`, so that each sampled request gets a tracing span, up to `limit`. With `forwarded`, the requests
-        come from another node, and only those that carry a trace context get one.
+        """Each span takes a token of `limit`, because callers decide what is sampled, and a span costs several times
+        as much as its request. `forwarded` requests come from another node, and get one only with a trace context.
         """
+        self._clock = clock
         self._forwarded = forwarded
         self._limit = limit
         self._node = node
@@ -162,8 +147,10 @@ class TracingSubmitter:
         """
         spans: dict[int, Span] = {}
         name, limit = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY, self._limit
+        if limit is not None:
+            limit.refill(self._clock.monotonic_ns())
         for request in requests:
-            if limit is not None and limit.is_reached():
+            if limit is not None and limit.tokens < 1:
                 break
             parent = request.traceparent[:TRACEPARENT_LENGTH]
             if not self._admit(parent):
@@ -174,7 +161,7 @@ class TracingSubmitter:
                 request.span = span
                 spans[id(request.token)] = span
                 if limit is not None:
-                    limit.count()
+                    limit.tokens -= 1
             elif parent:
                 self._traced[parent] = REQUESTS_PER_PARENT_MAX
         self._node.submit(requests, _TracedSink(sink, spans) if spans else sink)

@@ -507,7 +507,9 @@ class Router:
 
         shard, requests = decode_requests(payload, self._clock.monotonic_ns(), is_congested)
         if requests:
-            entrance: Submitter = TracingSubmitter(self, self._tracer, forwarded=True) if self._tracer.active else self
+            entrance: Submitter = (
+                TracingSubmitter(self, self._tracer, self._clock, forwarded=True) if self._tracer.active else self
+            )
             entrance.submit(requests, ForwardedReplySink(shard, len(requests), respond, on_buffered))
         else:
             respond(encode_replies(shard, [], bytes_max=REPLY_BYTES_MAX))

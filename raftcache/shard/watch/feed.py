@@ -20,7 +20,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.watch.history import HistoryPage, WatchHistories, change_bytes
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import CursorCohort, WatchCursor, Watcher, WatchEvents
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SlotRanges
 
 FETCHES_MAX: Final = 4
 """The most pages of one shard that are being fetched from other nodes or wait for delivery: for the newest and the

@@ -24,8 +24,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
-from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SlotRanges, slot_in
 from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
 from raftcache.statemachine.tables.meta import ShardPhase
 

@@ -35,7 +35,7 @@ from raftcache.shard.rpc.messages import (
     HistoryResponse,
 )
 from raftcache.shard.watch.history import HistoryPage, WatchHistories
-from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.model.slots import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 PUSH_COMMITS_TICKS: Final = 30

@@ -29,8 +29,8 @@ from raftcache.shard.watch.history import WatchHistories
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, is_pinned, slot_in
-from raftcache.statemachine.model.watch_position import RevisionSpan, SlotRanges, WatchPosition, bad_position_error
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, SlotRanges, is_pinned, slot_in
+from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 

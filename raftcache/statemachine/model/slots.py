@@ -18,6 +18,9 @@ from raftcache.ids import Slot
 SLOT_COUNT: Final = 16384
 """The number of hash slots, as in Redis Cluster. A bitmap of them takes 2 KiB, and they suffice for 1,000 shards."""
 
+SlotRanges = tuple[tuple[int, int], ...]
+"""Half-open ranges `[lo, hi)` of slots, ascending."""
+
 SHARD_WIDE = Slot(-1)
 """The slot value of a command or request that concerns a whole shard rather than one slot."""
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 SPANS_PER_RANGE_MAX: Final = 16
 """The most spans that a token may have for one slot range of a shard.
@@ -27,7 +27,6 @@ _SPAN: Final = struct.Struct(">HHQ")
 
 RevisionSpan = tuple[int, int, int]
 """The tuple `(lo, hi, revision)`: a watcher has seen all changes in the slots `[lo, hi)` up to that revision."""
-SlotRanges = tuple[tuple[int, int], ...]
 
 
 @dataclass(slots=True)

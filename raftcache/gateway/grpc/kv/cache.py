@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.auth.permissions import KeyRange, PrefixSet
+from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
@@ -21,6 +21,7 @@ from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import ShardId
+from raftcache.key_range import KeyRange
 from raftcache.net.http2.grpc_wire import CACHE_LIST_KEYS_MAX
 from raftcache.shard.client_cache.delegations import (
     CLIENT_UNSENT_BYTES_MAX,

@@ -25,7 +25,6 @@ import struct
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.auth.permissions import KeyRange
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
 from raftcache.gateway.fanout import (
     OutdatedMap,
@@ -44,6 +43,7 @@ from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import CATALOG_SHARD, ShardId
+from raftcache.key_range import KeyRange
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, scan_order, stored_range
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT

@@ -20,7 +20,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftcache.auth.permissions import prefix_end
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
@@ -28,6 +27,7 @@ from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink, stoppin
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
+from raftcache.key_range import prefix_end
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.operations import Scan

@@ -14,13 +14,14 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.auth.permissions import PrefixSet, prefix_end
+from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, keyword, refusal, text
+from raftcache.key_range import prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
 from raftcache.statemachine.model.long_keys import stored_key

@@ -16,7 +16,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from raftcache.auth.permissions import KeyRange, PrefixSet, prefix_end
+from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import draw_key, page_of, shards_of_namespace
 from raftcache.gateway.redis.commands.key_listing import (
@@ -43,6 +43,7 @@ from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.topology import ScanPosition
 from raftcache.ids import ShardId
+from raftcache.key_range import KeyRange, prefix_end
 from raftcache.shard.request import Reply
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits

@@ -17,7 +17,7 @@ from raftcache.auth.audit import AuditKind
 from raftcache.auth.authorizer import DEFAULT_USER, Authorizer
 from raftcache.auth.hashing import SECRET_BYTES_MAX
 from raftcache.auth.login import Login
-from raftcache.auth.permissions import Permissions, prefix_end
+from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
@@ -29,6 +29,7 @@ from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASE_SETTINGS
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NO_USER
+from raftcache.key_range import prefix_end
 
 RETRY_SECONDS: Final = 0.1
 """How long a connection waits before it asks again for a check of its password, if the node could not check it."""

@@ -11,10 +11,10 @@ from contextlib import suppress
 
 from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.login import Login
-from raftcache.auth.permissions import KeyRange, prefix_end
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unavailable, WrongShard
 from raftcache.ids import ShardId
+from raftcache.key_range import KeyRange, prefix_end
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
 from raftcache.node.node import Node
 from raftcache.server.http.console.cluster import Document
