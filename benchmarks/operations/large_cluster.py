@@ -30,7 +30,6 @@ from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.redis.state.topology import POLL_INTERVAL_MS
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.server.metric_samples import sample_node
 from raftcache.statemachine.model.limits import KvLimits
@@ -203,8 +202,7 @@ def measure_redis(nodes: TimedCluster) -> None:
         gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, KvLimits(), GatewaySettings())
         limiter = ClientLimiter(ClientLimits(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=print)
         loop = SimpleNamespace(call_soon=node.scheduler.call_soon, call_later=_ignore)
-        updater = NamespaceUpdater(node.server)
-        servers[node] = RedisServer(gateway, node.server.relay, updater, limiter, RedisSettings(), loop)
+        servers[node] = RedisServer(gateway, node.server, limiter, RedisSettings(), loop)
         gateway.routes.table()
     with nodes.report(f"the poll of the Redis topology that each node makes every {POLL_INTERVAL_MS} ms"):
         for node, server in servers.items():

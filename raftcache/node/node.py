@@ -35,7 +35,6 @@ from raftcache.errors import (
 from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId
 from raftcache.node.engine import Engine
-from raftcache.node.relay import Relay
 from raftcache.node.status import NODE_STATUS, NodeStatus, ProcessFindings, node_status
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.bootstrap import create_first_replicas
@@ -164,7 +163,6 @@ class Node:
         self._started_ms = self.clock.wall_ms()
         self._files = files
         self._findings = findings
-        self.relay = Relay(self.node, env, self.require_engine, self.is_removed)
         env.rpc.serve(TRANSFER_LEADER, self._transfer)
         env.rpc.serve(NODE_STATUS, lambda _: self.status())
         env.rpc.serve(REQUIRE_FEATURE_LEVEL, self._require_level)

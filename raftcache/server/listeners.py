@@ -29,7 +29,6 @@ from raftcache.gateway.routes import MetadataRoutes
 from raftcache.gateway.traffic import OperationCounter
 from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
-from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_clients
 from raftcache.server.settings import client_limits, gateway_settings, kv_limits
@@ -157,7 +156,7 @@ def build_listeners(
     # The Redis server is built even without a Redis port: it runs the transactions that other nodes send to the leaders
     # here, and the commands of exports and imports.
     settings = _redis_settings(config)
-    redis = RedisServer(gateway, node.relay, NamespaceUpdater(node), clients, settings, asyncio.get_running_loop())
+    redis = RedisServer(gateway, node, clients, settings, asyncio.get_running_loop())
     node.env.rpc.serve(CONSOLE_CLIENTS, lambda _: report_clients(redis))
     grpc = partial(
         build_grpc_server,

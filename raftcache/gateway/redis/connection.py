@@ -286,7 +286,7 @@ class RedisConnection(ClientSocket):
         """Parses and starts as many received commands as the limits of one event-loop iteration allow. Returns True if
         no complete command is left to start.
         """
-        if self._env.relay.is_removed():
+        if self._env.node.is_removed():
             self._quitting = True
         parser, client = self._parser, self.client
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX

@@ -10,7 +10,7 @@ from raftcache.errors import Overloaded
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
-from raftcache.gateway.redis.blocking.messages import WAITERS_TOPIC
+from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
 from raftcache.gateway.redis.blocking.registry import WaiterRegistry
 from raftcache.gateway.redis.commands import (
     bitmaps,
@@ -32,17 +32,17 @@ from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnect
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
-from raftcache.gateway.redis.execution import leader_call
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv, RedisSettings
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.node.namespaces import NamespaceUpdater
-from raftcache.node.relay import Relay
+from raftcache.node.node import Node
 
 
 class RedisServer:
@@ -56,15 +56,14 @@ class RedisServer:
     def __init__(
         self,
         gateway: Gateway,
-        relay: Relay,
-        catalog: NamespaceUpdater,
+        node: Node,
         limiter: ClientLimiter,
         settings: RedisSettings,
         loop: CallbackLoop,
     ) -> None:
-        env = RedisEnv(gateway, relay, limiter, settings, loop, self._on_turn)
+        env = RedisEnv(gateway, node, limiter, settings, loop, self._on_turn)
         self.env: RedisEnv = env
-        self.services: RedisServices = RedisServices(env, catalog)
+        self.services: RedisServices = RedisServices(env, NamespaceUpdater(node))
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
         self.dispatcher: Dispatcher = Dispatcher(self.services, Tracker(self.services, self.table))
@@ -97,7 +96,7 @@ class RedisServer:
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
-            *ScriptCommands(gateway, relay, self._interpreter, self._speculator, self.table).commands(),
+            *ScriptCommands(gateway, node, self._interpreter, self._speculator, self.table).commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
             *config.COMMANDS,
@@ -111,11 +110,11 @@ class RedisServer:
         self.table.add(self.commands)
         self._cluster_table = CommandTable()
         self._cluster_table.add(self.commands + cluster.COMMANDS)
-        self._executor = LeaderExecutor(gateway, relay, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
-        relay.handlers[leader_call.TOPIC] = self._executor.on_call
+        self._executor = LeaderExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
+        env.rpc.serve_deferred(LEADER_CALL, self._executor.on_call)
         self._waiters = WaiterRegistry(env)
         self._executor.on_written = self._waiters.on_written
-        relay.handlers[WAITERS_TOPIC] = self._waiters.on_update
+        env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
 
     def connect(self, listener: ClientListener) -> RedisConnection:
         """Creates the connection for a new client of the port that imitates a standalone Redis server."""
@@ -152,7 +151,7 @@ class RedisServer:
         stats.connections_total += 1
         # The id names the node, so that a REDIRECT which reaches another node is refused instead of finding a stranger.
         # It stays below 2**53, the largest integer of JavaScript.
-        number = ((self.env.relay.node & 0xF_FFFF) << 32) + stats.connections_total
+        number = ((self.env.node_id & 0xF_FFFF) << 32) + stats.connections_total
         return RedisClient(self.services, self.dispatcher, self.table, connection, number, self._blocked.start)
 
     def _on_turn(self) -> None:

@@ -284,7 +284,7 @@ class Router:
                 # A dead node remains the known leader until the next election. Do not encode requests for it at every
                 # tick.
                 self._park(shard, waiting, now_ns)
-                self._registry.update_leader_hint(shard, None, self.retry_soon)
+                self.invalidate_leader(shard)
             else:
                 self._forward_to_leader(shard, leader, waiting, now_ns)
 
@@ -481,7 +481,7 @@ class Router:
         """
         dropped = isinstance(error, ResponseDropped)
         if to_leader and not dropped:
-            self._registry.update_leader_hint(shard, None, self.retry_soon)
+            self.invalidate_leader(shard)
         reason = Unavailable(
             error.message if dropped else f"the leader of shard {shard} did not respond: {error.message}"
         )
@@ -538,6 +538,10 @@ class Router:
             # The requests that are parked already arrived later, so they go behind.
             self._parked[replica.shard] = released + self._parked.get(replica.shard, [])
             self.retry_soon(replica.shard)
+
+    def invalidate_leader(self, shard: ShardId) -> None:
+        """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
+        self._registry.update_leader_hint(shard, None, self.retry_soon)
 
     def retry_soon(self, shard: ShardId) -> None:
         """Schedules a retry of the requests that wait for the shard to have a leader, because there is news of one. It

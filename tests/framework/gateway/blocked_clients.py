@@ -1,6 +1,6 @@
 """Blocks simulated Redis clients, and checks what the nodes hold for them."""
 
-from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words
 from tests.framework.nodes.cluster import RecordedRpc
 
@@ -28,7 +28,7 @@ def pass_ticks(servers: RedisServers, count: int) -> None:
 
 def is_pop(call: RecordedRpc) -> bool:
     """Returns whether an RPC carries an attempt of BLPOP or BLMOVE to a leader."""
-    return TOPIC in call.payload and (b"BLPOP" in call.payload or b"BLMOVE" in call.payload)
+    return call.kind == LEADER_CALL.number and (b"BLPOP" in call.payload or b"BLMOVE" in call.payload)
 
 
 def assert_nothing_waits(servers: RedisServers) -> None:

@@ -23,11 +23,10 @@ from raftcache.auth.roles import Role
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.gateway.redis.connection import RedisConnection
-from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
-from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.auth import AuthBench
@@ -148,7 +147,7 @@ class RedisServers:
             ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
-        self.by_node[node] = RedisServer(gateway, server.relay, NamespaceUpdater(server), clients, self.settings, loop)
+        self.by_node[node] = RedisServer(gateway, server, clients, self.settings, loop)
 
     def connect(self, node: InProcessNode | None = None) -> Wire:
         """Returns a client of `node`, by default of a node that does not lead the first shard."""
@@ -167,7 +166,7 @@ class RedisServers:
         """
         nodes = self.nodes
         wires = wires or [self.connect() for _ in pipelines]
-        nodes.held, nodes.hold_calls = list(late), lambda call: TOPIC in call.payload
+        nodes.held, nodes.hold_calls = list(late), lambda call: call.kind == LEADER_CALL.number
         for wire, commands in zip(wires, pipelines, strict=True):
             wire.send(*commands)
             nodes.run()

@@ -7,7 +7,7 @@ import pytest
 from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
-from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.statemachine.model.slots import slot_of
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import SecuredServers, Wire
@@ -24,7 +24,7 @@ def begin_held(servers: SecuredServers, commands: list[str]) -> Wire:
     """Returns a client of `ada` whose EXEC of `commands` has begun, and whose leader calls are held up on their way."""
     wire = servers.signed_in("ada", prefix_role(b"m:"))
     wire.pipeline("MULTI", *commands)
-    servers.nodes.hold_calls = lambda call: TOPIC in call.payload
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
     wire.send("EXEC")
     servers.until(lambda: bool(servers.nodes.held))
     return wire

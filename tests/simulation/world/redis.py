@@ -21,7 +21,6 @@ from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListen
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.node.auth_sync import AuthSync
-from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.auth import FAR_FUTURE_MS, ManualHashScheduler
@@ -72,7 +71,7 @@ class SimulatedRedis:
             self.call_later(0, lambda: self._tick(sync))
         gateway = Gateway(process, build_routes(process, ""), clock, limits, GatewaySettings(), authorizer)
         limiter = ClientLimiter(ClientLimits(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=_raise)
-        self.server = RedisServer(gateway, process.relay, NamespaceUpdater(process), limiter, settings, self)
+        self.server = RedisServer(gateway, process, limiter, settings, self)
         self.listener = ClientListener(limiter, self.server.connect)
 
     def _tick(self, sync: AuthSync) -> None:

@@ -449,14 +449,14 @@ class BlockedClients:
             for blocked in self._timeouts.pop(self._timed_tick, {}):
                 self._set_timer(blocked, now_ns)
         try:
-            self.env.relay.require_cluster()
+            self.env.node.require_engine()
         except Unavailable as removed:
             self._feeds.clear()
             for each in list(self._waiting.values()):
                 each.end(removed)
             return
         self._feeds = {shard: feed for shard, feed in self._feeds.items() if feed.tick(now_ns)}
-        epoch, owners = self.env.relay.require_engine().metadata.epoch, self.env.gateway.routes.slot_owners()
+        epoch, owners = self.env.node.require_engine().metadata.epoch, self.env.gateway.routes.slot_owners()
         if epoch != self._epoch or owners is not self._owners:
             self._epoch, self._owners = epoch, owners
             self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))

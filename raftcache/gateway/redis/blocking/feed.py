@@ -13,11 +13,9 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.blocking.messages import (
     HOLD_NS,
     SILENCE_NS,
-    WAITERS_TOPIC,
+    UPDATE_WAITERS,
     KeyWaiter,
     WaiterUpdate,
-    decode_woken,
-    encode_update,
 )
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -94,17 +92,15 @@ class WaiterFeed:
         # The first update finds out whether there is a leader, so that no waiters are sent in vain.
         if self._series and (not self._in_flight or (self._changed and self._in_flight == 1 and self._sequence > 1)):
             now_ns = self._env.gateway.clock.monotonic_ns()
-            update = WaiterUpdate(self.shard, self._env.relay.node, self._series, self._sequence, [], [])
+            update = WaiterUpdate(self.shard, self._series, self._sequence, [], [])
             if self._sequence:
                 self._take_changes(update, now_ns)
             self._sequence += 1
             self._in_flight += 1
             on_response, deadline_ns = partial(self._on_response, self._series), now_ns + HOLD_NS + SILENCE_NS
             try:
-                self._leader = self._leader or self._env.relay.leader_of(self.shard)
-                self._env.relay.send_to_leader(
-                    self.shard, WAITERS_TOPIC, encode_update(update), on_response, deadline_ns
-                )
+                self._leader = self._leader or self._env.leader_of(self.shard)
+                self._env.call_leader(self.shard, UPDATE_WAITERS, update, on_response, deadline_ns)
             except RaftCacheError as failure:
                 on_response(failure)
             if self._changed and self._series:
@@ -121,7 +117,7 @@ class WaiterFeed:
         elif now_ns - self._used_ns > SILENCE_NS:
             self._series = 0
             return False
-        if self._series and self._sequence and self._env.relay.leader_of(self.shard) not in (None, self._leader):
+        if self._series and self._sequence and self._env.leader_of(self.shard) not in (None, self._leader):
             self._end_series()
         if not self._series:
             self._begin_series(now_ns)
@@ -162,17 +158,17 @@ class WaiterFeed:
             if size >= UPDATE_BYTES:
                 break
 
-    def _on_response(self, series: int, response: bytes | RaftCacheError) -> None:
+    def _on_response(self, series: int, response: list[int] | RaftCacheError) -> None:
         """Handles the leader's response to an update: it queues the ids of the woken clients in `woken`, or after an
         error ends the series of updates. The response is ignored unless `series` is the number of the current series.
         """
         if series != self._series:
             return
-        if not isinstance(response, bytes):
+        if isinstance(response, RaftCacheError):
             self._end_series()
             return
         self._in_flight -= 1
-        for waiter_id in decode_woken(response):
+        for waiter_id in response:
             if waiter_id in self._asleep:
                 self._asleep.remove(waiter_id)
                 self.woken.append(waiter_id)

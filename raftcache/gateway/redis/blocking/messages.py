@@ -7,13 +7,12 @@ error of any kind, the node begins a new series and adds all its waiters again.
 
 from typing import Final
 
-from msgspec import Struct, msgpack
+from msgspec import Struct
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import ShardId
+from raftcache.shard.rpc.declaration import Rpc
 
-WAITERS_TOPIC: Final = b"redis.waiters"
-"""The relay topic under which updates are sent."""
 TICK_NS: Final[int] = 100 * NS_PER_MS
 """The interval of the timers that run while a node has waiters: one Raft tick."""
 HOLD_NS: Final[int] = 400 * NS_PER_MS
@@ -52,7 +51,6 @@ class WaiterUpdate(Struct, array_like=True):
     """The changes to the blocked clients of one node that wait for keys of one shard."""
 
     shard: ShardId
-    node: NodeId
     series: int
     """A number that is the same in all updates of a series, and differs from that of the node's earlier series."""
     sequence: int
@@ -64,28 +62,5 @@ class WaiterUpdate(Struct, array_like=True):
     removed: list[int]
 
 
-_encode: Final = msgpack.Encoder().encode
-_UPDATE: Final = msgpack.Decoder(WaiterUpdate)
-_IDS: Final = msgpack.Decoder(list[int])
-
-
-def encode_update(update: WaiterUpdate) -> bytes:
-    """Serializes the changes to a node's blocked clients for a shard's leader."""
-    return _encode(update)
-
-
-def decode_update(data: bytes) -> WaiterUpdate:
-    """Parses the serialized changes to a node's blocked clients. Raises: `ValueError` if `data` is malformed."""
-    return _UPDATE.decode(data)
-
-
-def encode_woken(ids: list[int]) -> bytes:
-    """Serializes the ids of the blocked clients that a leader wakes, as its response to a `WaiterUpdate`."""
-    return _encode(ids)
-
-
-def decode_woken(data: bytes) -> list[int]:
-    """Returns the ids of the woken clients in a leader's response to a `WaiterUpdate`. Raises: `ValueError` if `data`
-    is malformed.
-    """
-    return _IDS.decode(data)
+UPDATE_WAITERS: Final = Rpc(139, WaiterUpdate, list[int], timeout_ms=1400, request_bytes_max=None)
+"""Returns the ids of the woken waiters, within `HOLD_NS` and `SILENCE_NS`. One waiter may have megabytes of keys."""

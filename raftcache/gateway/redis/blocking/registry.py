@@ -14,21 +14,19 @@ from bisect import bisect_left, insort
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import Unavailable
 from raftcache.gateway.redis.blocking.messages import (
     HOLD_NS,
     SILENCE_NS,
     TICK_NS,
     KeyWaiter,
     WaiterUpdate,
-    decode_update,
-    encode_woken,
 )
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.leader_reader import LeaderReader
-from raftcache.node.relay import RelayCallback
+from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import length_of_root
 
 SWEPT_KEYS_MAX: Final = 32
@@ -48,7 +46,7 @@ class _NodeWaiters:
         self.waiters: dict[int, _Registration] = {}
         self.woken: list[int] = []
         """The ids of the woken waiters of which the node has not been told yet."""
-        self.respond: RelayCallback | None = None
+        self.respond: OnResponse[list[int]] | None = None
         """The callback for the response to the node's latest update, or None if it has got that response."""
         self.active_ns = 0
         """The monotonic time of the last update or response."""
@@ -65,7 +63,7 @@ class _NodeWaiters:
         respond = self.respond
         if respond is not None:
             woken, self.woken, self.respond, self.active_ns = self.woken, [], None, now_ns
-            respond(encode_woken(woken))
+            respond(woken)
 
 
 class _Registration:
@@ -235,20 +233,14 @@ class WaiterRegistry:
         self._shards: dict[ShardId, _ShardWaiters] = {}
         self._ticking = False
 
-    def on_update(self, message: bytes, done: RelayCallback) -> None:
-        """Accepts an encoded `WaiterUpdate`, in which a node reports changes to its blocked clients. `done` later gets
-        the encoded ids of those that were woken, or an error, after which the node must report all of them anew.
-        """
-        update, now_ns = decode_update(message), self._env.gateway.clock.monotonic_ns()
-        try:
-            shard = self._leading(update.shard, now_ns)
-        except RaftCacheError as refusal:
-            done(refusal)
-            return
+    def on_update(self, from_node: NodeId, update: WaiterUpdate, done: OnResponse[list[int]]) -> None:
+        """Serves `UPDATE_WAITERS`. After an error, the node must report all its waiters anew."""
+        now_ns = self._env.gateway.clock.monotonic_ns()
+        shard = self._leading(update.shard, now_ns)
         if not update.sequence:
-            self._end_series(shard, update.node)
-            shard.nodes[update.node] = _NodeWaiters(update.series)
-        node = shard.nodes.get(update.node)
+            self._end_series(shard, from_node)
+            shard.nodes[from_node] = _NodeWaiters(update.series)
+        node = shard.nodes.get(from_node)
         if node is None or node.series != update.series or node.next_sequence != update.sequence:
             done(Unavailable(f"the leader of shard {update.shard} does not know the node's earlier waiters"))
             return
@@ -289,7 +281,7 @@ class WaiterRegistry:
                 self._drop(shard_id)
             else:
                 return shard
-        shard = _ShardWaiters(LeaderReader(self._env.relay.require_engine(), shard_id, now_ns))
+        shard = _ShardWaiters(LeaderReader(self._env.node.require_engine(), shard_id, now_ns))
         self._shards[shard_id] = shard
         self._keep_ticking()
         return shard

@@ -40,10 +40,10 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
     shard = env.gateway.routes.slot_owners()[slot if namespace is None else slot_in(namespace, call.keys[0])]
     if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.replica_shards:
         return
-    if transaction.queued or transaction.watched or env.relay.leads(shard):
+    if transaction.queued or transaction.watched or env.leader_of(shard) == env.node_id:
         return
     leader = topology.leaders.get(shard)
-    if leader is not None and env.relay.is_connected(leader.node):
+    if leader is not None and env.node.network.connected(leader.node):
         raise CommandError(f"MOVED {slot} {leader.host}:{leader.port}")
     if topology.is_cut_off():
         raise CommandError(_DOWN)

@@ -19,15 +19,14 @@ from raftcache.gateway.redis.execution.command_table import (
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.packing import pack, unpack
+from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
+from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
 from raftcache.gateway.redis.state.subscriptions import (
     PATTERN,
     PLAIN,
     SHARDED,
-    TOO_MANY,
     encode_push,
-    pack_count_request,
 )
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_value
 
@@ -57,7 +56,7 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
     env, names = client.env, arguments[1:]
     _refuse_in_multi(client)
     _check_names(names, channels=kind == PLAIN)
-    env.relay.require_cluster()
+    env.node.require_engine()
 
     def disconnect(done: Callable[[object], None], error: RaftCacheError) -> None:
         # Client libraries subscribe again after a lost connection, but never after an error reply.
@@ -197,38 +196,48 @@ def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
     _check_names(arguments)
 
 
-def _query_subscribers(client: RedisClient, query: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> object:
+def _query_subscribers(
+    client: RedisClient, kind: bytes, glob: bytes, names: list[bytes], reply: Callable[[dict[bytes, int]], object]
+) -> object:
     """Counts subscribers for a PUBSUB subcommand, and returns a deferred reply that `reply` builds from the counts by
-    name. `query` is that of `pack_count_request`.
+    name. `SubscriberQuery` explains the other arguments.
 
     For a standalone client it counts on all nodes. In cluster mode it counts only on this node, because cluster clients
     add the nodes up.
     """
-    env, request = client.env, pack_count_request(client.access.permissions, query)
+    env, permissions = client.env, client.access.permissions
+    visible = permissions.subscribable.prefixes + permissions.publishable.prefixes
+    query = SubscriberQuery(kind, glob, names, visible, permissions.all_keys)
 
-    def add_up(done: Callable[[object], None], outcome: list[bytes] | bytes | RaftCacheError) -> None:
+    def add_up(done: Callable[[object], None], outcome: list[SubscriberPages] | RaftCacheError) -> None:
         if isinstance(outcome, RaftCacheError):
             done(outcome)
         else:
-            env.pacer.run(_sum_subscribers([outcome] if isinstance(outcome, bytes) else outcome, reply), done)
+            env.pacer.run(_sum_subscribers(outcome, reply), done)
 
-    if client.mode == "cluster":
-        return DeferredReply(lambda done: client.services.pubsub.count_subscribers(request, partial(add_up, done)))
-    return DeferredReply(lambda done: client.services.pubsub.count_on_all_nodes(request, partial(add_up, done)))
+    def on_counted_here(done: Callable[[object], None], outcome: SubscriberPages | RaftCacheError) -> None:
+        add_up(done, outcome if isinstance(outcome, RaftCacheError) else [outcome])
+
+    def count(done: Callable[[object], None]) -> None:
+        if client.mode == "cluster":
+            env.rpc.call(env.node_id, COUNT_SUBSCRIBERS, query, partial(on_counted_here, done))
+        else:
+            client.services.pubsub.nodes.query(COUNT_SUBSCRIBERS, query, partial(add_up, done))
+
+    return DeferredReply(count)
 
 
-def _sum_subscribers(responses: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> Steps:
+def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[bytes, int]], object]) -> Steps:
     """Adds up the nodes' subscriber counts by name, yielding after each page, and returns what `reply` builds from the
     totals.
     """
     totals: dict[bytes, int] = {}
     for response in responses:
-        if response == TOO_MANY:
+        if response is None:
             raise refusal("ERR the channel names take more than limits.batch_reply_bytes_max")
-        for page in unpack(response):
-            parts = unpack(page)
-            for name, count in zip(parts[::2], parts[1::2], strict=True):
-                totals[name] = totals.get(name, 0) + int(count)
+        for page in response:
+            for name, count in SUBSCRIBER_PAGE.decode(page).items():
+                totals[name] = totals.get(name, 0) + count
             yield
     return reply(totals)
 
@@ -239,14 +248,14 @@ def _pubsub_channels(kind: bytes, client: RedisClient, arguments: list[bytes]) -
         raise CommandError(
             f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try PUBSUB HELP."
         )
-    return _query_subscribers(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], list)
+    return _query_subscribers(client, kind, arguments[2] if len(arguments) == 3 else b"*", [], list)
 
 
 def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     """Runs PUBSUB NUMSUB or SHARDNUMSUB, which gives the number of subscribers of each named channel."""
     names = arguments[2:]
     return _query_subscribers(
-        client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals.get(name, 0))]
+        client, kind, b"", names, lambda totals: [part for name in names for part in (name, totals.get(name, 0))]
     )
 
 
@@ -335,7 +344,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "pubsub|numpat",
         2,
         _FLAGS,
-        serve=lambda client, _: _query_subscribers(client, [PATTERN, b"*"], len),
+        serve=lambda client, _: _query_subscribers(client, PATTERN, b"*", [], len),
         needs=Needs.USER,
     ),
 ]

@@ -48,7 +48,6 @@ from raftcache.gateway.redis.lua.speculation import (
     ScriptGroup,
     Speculator,
 )
-from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import (
     CommandError,
     EncodedReply,
@@ -59,9 +58,10 @@ from raftcache.gateway.redis.protocol.replies import (
     refusal,
     text,
 )
+from raftcache.gateway.redis.protocol.rpcs import FLUSH_SCRIPTS, LOAD_SCRIPT
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
-from raftcache.node.relay import Relay
+from raftcache.node.node import Node
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import ValueType
 
@@ -214,11 +214,10 @@ class ScriptCommands:
     """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources."""
 
     def __init__(
-        self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
+        self, gateway: Gateway, node: Node, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
     ) -> None:
         """Sets up a node's Lua scripting commands with an empty script cache. Scripts run in `interpreter`, first
-        speculatively through `speculator`, and can call the commands in `table`. `relay` carries SCRIPT LOAD and SCRIPT
-        FLUSH to the other nodes.
+        speculatively through `speculator`, and can call the commands in `table`.
         """
         self._gateway = gateway
         self._interpreter = interpreter
@@ -227,8 +226,8 @@ class ScriptCommands:
         self._cache = ScriptCache()
         self._decoded_rights: dict[bytes, KeyRights] = {}
         """A cache of the rights that other nodes have recently sent along with scripts, by their encoding."""
-        self._loads = Broadcast(gateway, relay, b"redis.script_load", self._on_loaded)
-        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", self._on_flushed)
+        self._loads = Broadcast(node, LOAD_SCRIPT, self._on_loaded)
+        self._flushes = Broadcast(node, FLUSH_SCRIPTS, self._cache.flush)
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
         """Returns the definitions of the scripting commands for the command table."""
@@ -383,20 +382,10 @@ class ScriptCommands:
 
     # --- The script cache ---------------------------------------------------------------------------------------------
 
-    def _on_loaded(self, message: bytes) -> bytes:
-        """Caches a script that some node has broadcast after a SCRIPT LOAD, as a packed list of the user's id and the
-        source. The response is empty.
-        """
-        user, source = unpack(message)
-        self._cache.add(int(user), source)
-        return b""
-
-    def _on_flushed(self, user: bytes) -> bytes:
-        """Removes the cached scripts of the user with this decimal id, because some node has broadcast that user's
-        SCRIPT FLUSH. The response is empty.
-        """
-        self._cache.flush(int(user))
-        return b""
+    def _on_loaded(self, request: tuple[int, bytes]) -> None:
+        """Serves `LOAD_SCRIPT`."""
+        user, source = request
+        self._cache.add(user, source)
 
     def _cache_eval(self, client: RedisClient, arguments: list[bytes]) -> None:
         """Caches the script of an EVAL on the client's node, for later EVALSHAs of its user."""
@@ -439,7 +428,7 @@ class ScriptCommands:
                 done(outcome)
                 return
             try:
-                self._loads.send(pack([b"%d" % user, source]), lambda _: done(sha1_hex(source)))
+                self._loads.send((user, source), lambda _: done(sha1_hex(source)))
             except RaftCacheError as error:
                 done(error)
 
@@ -459,7 +448,7 @@ class ScriptCommands:
         """Runs SCRIPT FLUSH, which removes the user's scripts from the caches of all nodes. The deferred reply is OK."""
         if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-        return DeferredReply(lambda done: self._flushes.send(b"%d" % _user_of(client), lambda _: done("OK")))
+        return DeferredReply(lambda done: self._flushes.send(_user_of(client), lambda _: done("OK")))
 
 
 def _user_of(client: RedisClient) -> int:

@@ -43,7 +43,7 @@ class Attempt:
         self.silent_ns = 0
         """How long the leader has responded to nothing."""
         self.request: Request | None = None
-        """The request that was submitted to this node. It is None for a `LeaderCall`, which goes through the relay
+        """The request that was submitted to this node. It is None for a `LeaderCall`, which is sent as an RPC
         instead.
         """
 
@@ -107,7 +107,7 @@ class AttemptTracker:
         """
         if shard not in self._leaders:
             try:
-                self._leaders[shard] = self._env.relay.leader_of(shard)
+                self._leaders[shard] = self._env.leader_of(shard)
             except Unavailable:
                 self._leaders[shard] = None
         return self._leaders[shard]
@@ -119,10 +119,10 @@ class AttemptTracker:
         self.begin_turn()
         responsive, self._responsive = self._responsive, set()
         # If this node leads, then nothing can be lost on the way.
-        responsive.add(self._env.relay.node)
+        responsive.add(self._env.node_id)
         lost = [attempt for attempt in self._in_flight if self._is_lost(attempt, responsive)]
         for shard in {attempt.shard for attempt in lost if attempt.leader == self._leader_of(attempt.shard)}:
-            self._env.relay.invalidate_leader(shard)
+            self._env.node.require_engine().router.invalidate_leader(shard)
         for attempt in lost:
             if attempt.request is None:
                 self._on_call_lost(attempt)

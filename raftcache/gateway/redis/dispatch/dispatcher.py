@@ -48,7 +48,6 @@ from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRe
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.leader_call import (
-    TOPIC,
     LeaderCall,
     decode_leader_result,
     encode_leader_call,
@@ -56,6 +55,7 @@ from raftcache.gateway.redis.execution.leader_call import (
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
@@ -222,7 +222,7 @@ class Dispatcher:
             slot_request.operation = slot_request.puts = None
             try:
                 if slot_request.client.namespace != name:
-                    self._env.relay.require_cluster()
+                    self._env.node.require_engine()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
                 _set_namespace(slot_request, namespace)
@@ -434,16 +434,16 @@ class Dispatcher:
             stamp,
             expected,
             slot_request.commands,
-            hash((self._env.relay.node, client.id)) & 0xFFFF_FFFF,
+            hash((self._env.node_id, client.id)) & 0xFFFF_FFFF,
             client.access.script_user,
             client.access.script_rights,
         )
         attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
         try:
-            if stamp is not None and self._env.relay.is_gone(shard):
+            if stamp is not None and self._env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
             message = encode_leader_call(call, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
-            self._env.relay.send_to_leader(shard, TOPIC, message, partial(self._on_call_response, attempt), deadline_ns)
+            self._env.call_leader(shard, LEADER_CALL, message, partial(self._on_call_response, attempt), deadline_ns)
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
 

@@ -156,7 +156,7 @@ class RedisFanout:
         """
         try:
             if self._rounds is None:
-                self._client.env.relay.require_cluster()
+                self._client.env.node.require_engine()
                 self._rounds = self._begin()
                 self._operations = next(self._rounds)
             else:

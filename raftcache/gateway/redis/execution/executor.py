@@ -51,10 +51,11 @@ from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.ids import ShardId
+from raftcache.ids import NodeId, ShardId
 from raftcache.node.leader_reader import LeaderReader
-from raftcache.node.relay import Relay, RelayCallback
+from raftcache.node.node import Node
 from raftcache.shard.request import Latch, Reply, Request
+from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations import CheckUnchanged, Operation, OptimisticCommit, WriteResult
 from raftcache.time_budget import TimeBudget
 
@@ -81,7 +82,7 @@ class LeaderExecutor:
     def __init__(
         self,
         gateway: Gateway,
-        relay: Relay,
+        node: Node,
         table: CommandTable,
         schedule: Callable[[], None],
         on_bug: Callable[[Exception], None],
@@ -95,7 +96,7 @@ class LeaderExecutor:
         """
         self._budget = TimeBudget(gateway.clock, turn_ns)
         self._gateway = gateway
-        self._relay = relay
+        self._node = node
         self._table = table
         self._schedule = schedule
         self._on_bug = on_bug
@@ -112,7 +113,7 @@ class LeaderExecutor:
         self._turn_bytes = 0
         """The bytes of the responses that this event-loop iteration has produced or sent."""
 
-    def on_call(self, message: bytes, done: RelayCallback) -> None:
+    def on_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         """Accepts an encoded list of Redis commands on one slot (a `LeaderCall`), which some node has sent to this node
         as the slot's leader. `done` later gets the encoded replies (a `LeaderResult`), or an error.
         """
@@ -217,7 +218,7 @@ class LeaderExecutor:
             return
         if view is None:
             now_ns = self._gateway.clock.monotonic_ns()
-            view = batch.begin(LeaderReader(self._relay.require_engine(), batch.shard, now_ns), now_ns)
+            view = batch.begin(LeaderReader(self._node.require_engine(), batch.shard, now_ns), now_ns)
         while batch.unfinished:
             run = batch.unfinished[0]
             try:

@@ -1,7 +1,7 @@
 """Defines and encodes leader calls and their results. A leader call is a list of Redis commands on one slot, which the
 slot's leader runs atomically.
 
-Nodes of different releases exchange these bytes, and sessions store the results. So a new format needs a new topic.
+Nodes of different releases exchange these bytes, and sessions store the results. So a new format needs a new RPC.
 """
 
 import struct
@@ -14,9 +14,6 @@ from raftcache.gateway.redis.execution.limits import check_call_size
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.ids import REDIS_SERVER, ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
-
-TOPIC: Final = b"redis.leader_call"
-"""The relay topic under which leader calls are sent."""
 
 CALL_HEAD_BYTES: Final = 512
 """An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""

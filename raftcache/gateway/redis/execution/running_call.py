@@ -10,7 +10,7 @@ from raftcache.gateway.redis.execution.command_table import Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
 from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
-from raftcache.node.relay import RelayCallback
+from raftcache.shard.rpc.endpoint import OnResponse
 
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
@@ -21,7 +21,7 @@ class RunningCall:
     It may run several times, and counts as memory in flight until `respond` is called.
     """
 
-    def __init__(self, gateway: Gateway, call: LeaderCall, done: RelayCallback) -> None:
+    def __init__(self, gateway: Gateway, call: LeaderCall, done: OnResponse[bytes]) -> None:
         self.call = call
         self.meter = CostMeter(gateway, commands_memory(call.commands) + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.alone = call.is_retry or call.stamp is None

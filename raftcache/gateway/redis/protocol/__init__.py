@@ -4,4 +4,5 @@
 - `replies`: encodes replies and errors as RESP2 or RESP3.
 - `patterns`: the glob patterns of KEYS, SCAN and PSUBSCRIBE.
 - `packing`: serializes lists of byte strings for other nodes and for the Lua process.
+- `rpcs`: the RPCs between the Redis servers of different nodes.
 """

@@ -15,7 +15,7 @@ Of the node:
 - `notifications`: keyspace events.
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `script_cache`: the sources of each user's Lua scripts.
-- `broadcast`: sends a message to all nodes, for settings, the topology and the script cache.
+- `broadcast`: calls an RPC on all nodes, for settings, the topology and the script cache.
 - `slow_log`: the latest commands that took long.
 - `stats`: the counters that INFO reports.
 """

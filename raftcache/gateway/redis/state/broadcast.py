@@ -1,56 +1,45 @@
-"""Sends one message to the Redis servers of all nodes, this one included, and collects their responses. It bypasses the
+"""Calls an RPC on the Redis servers of all nodes, this one included, and collects their responses. It bypasses the
 Raft log.
 
 Rules of this file:
-- A node may miss a message, so no count and no safety may rest on it. `subscriber_nodes` gathers whole answers.
-- Nothing is retried. A node gets a message at most once, and gets the messages of one sender in order.
-- A node for which a message has timed out still gets later messages, but no sender waits for it until it responds
+- A node may miss a request, so no count and no safety may rest on it. `subscriber_nodes` gathers whole answers.
+- Nothing is retried. A node gets a request at most once, and gets the requests of one sender in order.
+- A node for which a request has timed out still gets later requests, but no sender waits for it until it responds
   again.
 """
 
 from collections.abc import Callable
 from functools import partial
+from typing import Generic
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NodeId
-from raftcache.node.relay import Relay
+from raftcache.node.node import Node
+from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 
 
-class Broadcast:
-    """Sends the messages of one topic to all nodes of the cluster, at most once each, and collects the responses. Each
-    node has one instance per topic, which also registers the topic's handler.
-    """
+class Broadcast(Generic[RequestT, ResponseT]):
+    """Serves `rpc` on this node with `handler`, and calls it on all nodes."""
 
-    def __init__(
-        self, gateway: Gateway, relay: Relay, topic: bytes, handler: Callable[[bytes], bytes], timeout_ms: int = 2_000
-    ) -> None:
-        """`handler` returns this node's response to a message. `timeout_ms` is how long `send` waits for a node; the
-        default is well below clients' timeouts of 5 s.
-        """
-        self._gateway = gateway
-        self._relay = relay
-        self._topic = topic
-        self._timeout_ns = timeout_ms * NS_PER_MS
+    def __init__(self, node: Node, rpc: Rpc[RequestT, ResponseT], handler: Callable[[RequestT], ResponseT]) -> None:
+        self._node = node
+        self._rpc = rpc
         self._silent: set[NodeId] = set()
-        """The nodes for which a message has timed out, and which have not responded since."""
-        relay.handlers[topic] = lambda message, done: done(handler(message))
+        """The nodes for which a request has timed out, and which have not responded since."""
+        node.env.rpc.serve(rpc, handler)
 
-    def send(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
-        """Sends `message` to every node, this one included, and calls `done` once with the responses by node id.
-
-        Nodes that fail or time out are missing from the responses. A node that timed out before is not waited for until
-        it responds again.
+    def send(self, request: RequestT, done: Callable[[dict[NodeId, ResponseT]], None]) -> None:
+        """Calls `done` once with the responses to `request`, which leave out the nodes that fail or time out.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        clock, nodes = self._gateway.clock, {*self._relay.require_engine().metadata.nodes, self._relay.node}
-        awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._timeout_ns
-        responses: dict[NodeId, bytes] = {}
+        clock, nodes = self._node.clock, {*self._node.require_engine().metadata.nodes, self._node.node}
+        awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._rpc.timeout_ms * NS_PER_MS
+        responses: dict[NodeId, ResponseT] = {}
 
-        def on_response(node: NodeId, outcome: bytes | RaftCacheError) -> None:
-            if isinstance(outcome, bytes):
+        def on_response(node: NodeId, outcome: ResponseT | RaftCacheError) -> None:
+            if not isinstance(outcome, RaftCacheError):
                 self._silent.discard(node)
                 responses[node] = outcome
             elif clock.monotonic_ns() >= deadline_ns:
@@ -61,4 +50,4 @@ class Broadcast:
                     done(dict(responses))
 
         for target in sorted(nodes):
-            self._relay.send(target, self._topic, message, partial(on_response, target), deadline_ns)
+            self._node.env.rpc.call(target, self._rpc, request, partial(on_response, target), deadline_ns)

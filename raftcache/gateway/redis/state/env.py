@@ -4,12 +4,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.execution.pacing import Pacer
 from raftcache.gateway.redis.state.slow_log import SlowLog
 from raftcache.gateway.redis.state.stats import RedisStats
-from raftcache.node.relay import Relay
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.node import Node
+from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
+from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.time_budget import TURN_BUDGET_NS
 
 
@@ -44,14 +48,14 @@ class RedisSettings:
 
 
 class RedisEnv:
-    """What every part of a node's Redis server depends on: access to the shards (`gateway`), messaging to other nodes
-    (`relay`), the client limits, the settings, the event loop, the counters and the slow log.
+    """What every part of a node's Redis server depends on: the gateway, the node and its RPCs,
+    the client limits, the settings, the event loop, the counters and the slow log.
     """
 
     def __init__(
         self,
         gateway: Gateway,
-        relay: Relay,
+        node: Node,
         limiter: ClientLimiter,
         settings: RedisSettings,
         loop: CallbackLoop,
@@ -61,13 +65,15 @@ class RedisEnv:
         pending work: the event loop calls it after `schedule`, and it must clear `scheduled`.
         """
         self.gateway: Gateway = gateway
-        self.relay = relay
+        self.node = node
+        self.node_id: NodeId = node.node
+        self.rpc = node.env.rpc
         self.limiter = limiter
         self.settings = settings
         self.loop = loop
         self.started_ns = gateway.clock.monotonic_ns()
-        self.stats: RedisStats = RedisStats(relay.activity)
-        self.slow_log: SlowLog = SlowLog(gateway, relay, settings.slowlog_threshold_us)
+        self.stats: RedisStats = RedisStats(node.env.activity)
+        self.slow_log: SlowLog = SlowLog(node, settings.slowlog_threshold_us)
         self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, limiter.on_bug, settings.turn_ns)
         self.scheduled = False
         """Whether the Redis server's next turn is already scheduled, so that `schedule` has nothing to do."""
@@ -80,3 +86,32 @@ class RedisEnv:
         if not self.scheduled:
             self.scheduled = True
             self.loop.call_soon(self._on_turn)
+
+    def leader_of(self, shard: ShardId) -> NodeId | None:
+        """Returns the node that is believed to lead the shard. Raises: `Unavailable` outside a cluster."""
+        return self.node.require_engine().registry.known_leader(shard)
+
+    def call_leader(
+        self,
+        shard: ShardId,
+        rpc: Rpc[RequestT, ResponseT],
+        request: RequestT,
+        done: OnResponse[ResponseT],
+        deadline_ns: int,
+    ) -> None:
+        """Calls `rpc` once on the node that is believed to lead the shard. `done` may run before this returns.
+
+        Raises: `Unavailable` outside a cluster.
+        """
+        engine = self.node.require_engine()
+        leader = engine.registry.known_leader(shard)
+
+        def on_response(outcome: ResponseT | RaftCacheError) -> None:
+            if isinstance(outcome, (NotLeader, Unavailable, OutcomeUnknown)):
+                engine.router.invalidate_leader(shard)
+            done(outcome)
+
+        if leader is None:
+            on_response(Unavailable(f"shard {shard} has no reachable leader"))
+        else:
+            self.rpc.call(leader, rpc, request, on_response, deadline_ns)

@@ -17,6 +17,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.protocol.rpcs import SET_EVENT_FLAGS
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
@@ -71,7 +72,7 @@ class KeyspaceNotifier:
         self._pubsub = pubsub
         self._databases = databases
         self._connected = connected
-        self._flag_changes = Broadcast(env.gateway, env.relay, b"redis.events", self._on_flags_changed)
+        self._flag_changes = Broadcast(env.node, SET_EVENT_FLAGS, self._on_flags_changed)
         self._queued_bytes = 0
         self._active = False
         """Whether the watcher is needed, and `_maintain_watcher` therefore runs periodically."""
@@ -93,14 +94,11 @@ class KeyspaceNotifier:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._flag_changes.send(flags.encode(), lambda _: done())
+        self._flag_changes.send(flags, lambda _: done())
 
-    def _on_flags_changed(self, flags: bytes) -> bytes:
-        """Adopts the `notify-keyspace-events` flags that some node has broadcast after a CONFIG SET. The response is
-        empty.
-        """
-        self.event_flags = flags.decode()
-        return b""
+    def _on_flags_changed(self, flags: str) -> None:
+        """Serves `SET_EVENT_FLAGS`."""
+        self.event_flags = flags
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:
         """Prepares a subscription to keyspace events: starts following the changes of all keys if necessary, and calls
@@ -110,7 +108,7 @@ class KeyspaceNotifier:
         cluster.
         """
         env = self._env
-        env.relay.require_cluster()
+        env.node.require_engine()
         if self._position:
             done(None)
             return
@@ -136,7 +134,7 @@ class KeyspaceNotifier:
         if self._watcher is not None:
             return
         try:
-            watches = env.relay.require_engine().watches
+            watches = env.node.require_engine().watches
         except Unavailable as removed:
             self._disconnect_subscribers(removed)
             return

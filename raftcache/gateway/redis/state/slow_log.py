@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.protocol.rpcs import SET_SLOW_LOG
 from raftcache.gateway.redis.state.broadcast import Broadcast
-from raftcache.node.relay import Relay
+from raftcache.node.node import Node
 
 THRESHOLD: Final = "slowlog-log-slower-than"
 LENGTH: Final = "slowlog-max-len"
@@ -52,7 +52,7 @@ class SlowCommand:
 class SlowLog:
     """The latest slow commands of one node's Redis clients, and the two settings that select them."""
 
-    def __init__(self, gateway: Gateway, relay: Relay, threshold_us: int) -> None:
+    def __init__(self, node: Node, threshold_us: int) -> None:
         self.entries: deque[SlowCommand] = deque()
         """The entries, newest first."""
         self.threshold_us = 0
@@ -63,9 +63,9 @@ class SlowLog:
         """The shortest duration of a command that is logged, or `NEVER_NS`."""
         self.entries_max = 0
         """Redis' setting `slowlog-max-len`: the most entries that the slow log keeps."""
-        self._clock = gateway.clock
+        self._clock = node.clock
         self._next_id = 0
-        self._changes = Broadcast(gateway, relay, b"redis.slow_log", self._on_setting_changed)
+        self._changes = Broadcast(node, SET_SLOW_LOG, lambda change: self._set(change[0], change[1]))
         self._set(THRESHOLD, threshold_us)
         self._set(LENGTH, 128)
 
@@ -94,13 +94,7 @@ class SlowLog:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._changes.send(f"{name} {value}".encode(), lambda _: done())
-
-    def _on_setting_changed(self, message: bytes) -> bytes:
-        """Adopts the setting that some node has broadcast after a CONFIG SET. The response is empty."""
-        name, value = message.decode().split()
-        self._set(name, int(value))
-        return b""
+        self._changes.send((name, value), lambda _: done())
 
     def _set(self, name: str, value: int) -> None:
         """Sets the slow log's setting `name`, a key of `SETTING_RANGES`, to `value` on this node."""

@@ -15,14 +15,15 @@ catalog is replaced can leave a majority of the old grantors on one side, and of
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.gateway.redis.protocol.packing import pack, unpack
+from raftcache.gateway.redis.protocol.rpcs import SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import CATALOG_SHARD, NodeId
-from raftcache.node.relay import RelayCallback
+from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
+from raftcache.shard.rpc.endpoint import OnResponse
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
 """The interval at which the lease and the commands that wait for other nodes are checked."""
@@ -34,23 +35,22 @@ GRANT_NS: Final[int] = 3_500 * NS_PER_MS
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
 """How long a command waits for other nodes. It outlasts a dead node's grant, and is below clients' timeouts of 5 s."""
 
-_TOPIC: Final = b"redis.subscriber_lease"
 _NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
-
-OnResponses = Callable[[list[bytes] | RaftCacheError], None]
 
 
 class _NodesRequest:
     """A message for all nodes with subscribers, and their responses so far."""
 
-    def __init__(self, topic: bytes, message: bytes, done: OnResponses, begun_ns: int, *, is_query: bool) -> None:
-        self.topic = topic
+    def __init__(
+        self, rpc: Rpc[Any, Any], message: object, done: OnResponse[list[Any]], begun_ns: int, *, is_query: bool
+    ) -> None:
+        self.rpc = rpc
         self.message = message
         self.done = done
         self.begun_ns = begun_ns
         self.is_query = is_query
         """Whether the message has no effect, so that it may be repeated."""
-        self.responses: dict[NodeId, bytes] = {}
+        self.responses: dict[NodeId, object] = {}
         self.missing: set[NodeId] = set()
         """The nodes whose responses are still needed."""
         self.in_flight: set[NodeId] = set()
@@ -70,13 +70,13 @@ class SubscriberNodes:
         """The deadlines and callbacks of the subscriptions that wait for a lease."""
         self._grants: dict[NodeId, int] = {}
         """The time at which each lease that this node has granted ends."""
-        self._granted_among = b""
+        self._granted_among: list[NodeId] = []
         """The grantors as this node saw them when it last responded as one."""
         self._requests: dict[_NodesRequest, None] = {}
         self._silent: set[NodeId] = set()
         """The nodes that were left out, and have not responded since. For them, the grantors are asked at once."""
         self._ticking = False
-        env.relay.handlers[_TOPIC] = self._on_lease_request
+        env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
 
     # --- This node's lease --------------------------------------------------------------------------------------------
 
@@ -93,14 +93,14 @@ class SubscriberNodes:
     def check_lease(self) -> None:
         """Disconnects this node's subscribers if its lease has ended. A sole grantor cannot be left out, and keeps them."""
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
-        if has_ended and self._has_subscribers() and self._grantors() != [self._env.relay.node]:
+        if has_ended and self._has_subscribers() and self._grantors() != [self._env.node_id]:
             self._disconnect_all()
 
     def _maybe_renew(self, now_ns: int) -> None:
         """Asks the grantors for a lease, if that is due."""
         if now_ns >= self._renewal_due_ns:
             self._renewal_due_ns = now_ns + RENEW_EVERY_NS
-            self._ask_grantors([self._env.relay.node], lambda _: self._on_granted(now_ns + LEASE_NS))
+            self._ask_grantors(lambda _: self._on_granted(now_ns + LEASE_NS), renews=True)
 
     def _on_granted(self, ends_ns: int) -> None:
         """Extends the lease, and confirms the subscriptions that wait for it."""
@@ -115,71 +115,70 @@ class SubscriberNodes:
     def _grantors(self) -> list[NodeId]:
         """Returns the grantors in order, or none if this node belongs to no cluster."""
         try:
-            catalog = self._env.relay.require_engine().metadata.shards.get(CATALOG_SHARD)
+            catalog = self._env.node.require_engine().metadata.shards.get(CATALOG_SHARD)
         except Unavailable:
             return []
         return [] if catalog is None else sorted([each.node for each in catalog.voters()])
 
-    def _ask_grantors(self, renewed: list[NodeId], done: Callable[[set[NodeId]], None]) -> None:
-        """Renews the leases of `renewed` or, if that is empty, finds the nodes that may have one, which `done` gets. It is
-        called only if a majority responds.
+    def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool = False) -> None:
+        """Renews this node's lease, or else finds the nodes that may have one, which `done` gets. It is called only if a
+        majority responds.
         """
         grantors = self._grantors()
-        responses: list[bytes] = []
+        responses: list[list[NodeId]] = []
 
-        def on_response(outcome: bytes | RaftCacheError) -> None:
-            if isinstance(outcome, bytes):
+        def on_response(outcome: list[NodeId] | RaftCacheError) -> None:
+            if not isinstance(outcome, RaftCacheError):
                 responses.append(outcome)
                 if len(responses) == len(grantors) // 2 + 1:
-                    done(_decode_nodes(b" ".join(responses)))
+                    done({holder for holders in responses for holder in holders})
 
-        message = pack([_encode_nodes(grantors), _encode_nodes(renewed)])
         for node in grantors:
-            self._env.relay.send(node, _TOPIC, message, on_response, self._clock.monotonic_ns() + LEASE_NS)
+            self._env.rpc.call(node, SUBSCRIBER_LEASE, SubscriberLeaseRequest(grantors, renews), on_response)
 
-    def _on_lease_request(self, message: bytes, done: RelayCallback) -> None:
+    def _on_lease_request(
+        self, from_node: NodeId, request: SubscriberLeaseRequest, done: OnResponse[list[NodeId]]
+    ) -> None:
         """Responds to `_ask_grantors` as a grantor."""
-        grantors, renewed = unpack(message)
-        if grantors != _encode_nodes(self._grantors()):
-            done(Unavailable("the nodes disagree about the voters of the catalog"))
-            return
-        now_ns, granted = self._clock.monotonic_ns(), _decode_nodes(renewed)
-        if grantors != self._granted_among:
-            self._granted_among = grantors
-            granted.update(self._env.relay.require_engine().metadata.nodes)
-        for node in sorted(granted):
-            self._grants[node] = now_ns + GRANT_NS
-        if renewed:
-            done(b"")
+        if request.grantors != self._grantors():
+            raise Unavailable("the nodes disagree about the voters of the catalog")
+        now_ns = self._clock.monotonic_ns()
+        if request.grantors != self._granted_among:
+            self._granted_among = request.grantors
+            for node in sorted(self._env.node.require_engine().metadata.nodes):
+                self._grants[node] = now_ns + GRANT_NS
+        if request.renews:
+            self._grants[from_node] = now_ns + GRANT_NS
+            done([])
         else:
             self._grants = {each: ends_ns for each, ends_ns in self._grants.items() if now_ns < ends_ns}
-            done(_encode_nodes(list(self._grants)))
+            done(list(self._grants))
 
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
-    def query(self, topic: bytes, message: bytes, done: OnResponses) -> None:
+    def query(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
         """Sends a `message` that has no effect. `done` gets the responses of all nodes with subscribers, or `Unavailable`.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._env.relay.require_cluster()
-        request = _NodesRequest(topic, message, done, self._clock.monotonic_ns(), is_query=True)
+        self._env.node.require_engine()
+        request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=True)
         self._requests[request] = None
-        self._ask_grantors([], partial(self._on_holders, [request]))
+        self._ask_grantors(partial(self._on_holders, [request]))
         self.start_timer()
 
-    def send_once(self, topic: bytes, message: bytes, done: OnResponses) -> None:
+    def send_once(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
         """Sends `message` to every node, at most once and in order. `done` gets the responses of all nodes with subscribers
         that it has reached, or `OutcomeUnknown`.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        request = _NodesRequest(topic, message, done, self._clock.monotonic_ns(), is_query=False)
-        request.missing = {*self._env.relay.require_engine().metadata.nodes, self._env.relay.node}
+        request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False)
+        request.missing = {*self._env.node.require_engine().metadata.nodes, self._env.node_id}
         self._requests[request] = None
         self._send(request)
         if request.missing & self._silent:
-            self._ask_grantors([], partial(self._on_holders, [request]))
+            self._ask_grantors(partial(self._on_holders, [request]))
         self.start_timer()
 
     def _send(self, request: _NodesRequest) -> None:
@@ -187,12 +186,12 @@ class SubscriberNodes:
         for node in sorted(request.missing - request.in_flight):
             request.in_flight.add(node)
             on_response = partial(self._on_response, request, node)
-            self._env.relay.send(node, request.topic, request.message, on_response, request.begun_ns + TIMEOUT_NS)
+            self._env.rpc.call(node, request.rpc, request.message, on_response, request.begun_ns + TIMEOUT_NS)
 
-    def _on_response(self, request: _NodesRequest, node: NodeId, outcome: bytes | RaftCacheError) -> None:
+    def _on_response(self, request: _NodesRequest, node: NodeId, outcome: object) -> None:
         """Records a node's response. A message that has certainly not arrived has no receivers there."""
         request.in_flight.discard(node)
-        if isinstance(outcome, bytes):
+        if not isinstance(outcome, RaftCacheError):
             request.responses[node] = outcome
         elif request.is_query or not outcome.definite:
             return
@@ -202,7 +201,7 @@ class SubscriberNodes:
 
     def _on_holders(self, requests: list[_NodesRequest], holders: set[NodeId]) -> None:
         """Lets `requests`, which began before the grantors were asked, wait only for the `holders` of leases."""
-        holders.add(self._env.relay.node)
+        holders.add(self._env.node_id)
         for request in [each for each in requests if each in self._requests]:
             if request.is_query:
                 request.missing = holders - set(request.responses)
@@ -216,7 +215,7 @@ class SubscriberNodes:
         """Passes the responses on if none is missing."""
         if not request.missing and request in self._requests:
             del self._requests[request]
-            request.message = b""  # A silent node's RPC keeps the request until its deadline.
+            request.message = None  # A silent node's RPC keeps the request until its deadline.
             request.done(list(request.responses.values()))
 
     def _fail(self, request: _NodesRequest) -> None:
@@ -245,21 +244,11 @@ class SubscriberNodes:
             self._waiting.popleft()[1](Unavailable(_NO_MAJORITY))
         if self._waiting or self._has_subscribers():
             self._maybe_renew(now_ns)
-        here = self._env.relay.node
+        here = self._env.node_id
         # This node's own handler always responds, however long its queue is.
         waiting = [each for each in self._requests if each.missing != {here} or here not in each.in_flight]
         for request in waiting:
             if now_ns - request.begun_ns >= TIMEOUT_NS and request in self._requests:
                 self._fail(request)
         if late := [each for each in waiting if TICK_NS <= now_ns - each.begun_ns < TIMEOUT_NS]:
-            self._ask_grantors([], partial(self._on_holders, late))
-
-
-def _encode_nodes(nodes: list[NodeId]) -> bytes:
-    """Returns node ids as decimal numbers, separated by spaces."""
-    return " ".join([str(node) for node in nodes]).encode()
-
-
-def _decode_nodes(data: bytes) -> set[NodeId]:
-    """Returns the node ids that `_encode_nodes` has encoded."""
-    return {NodeId(int(each)) for each in data.split()}
+            self._ask_grantors(partial(self._on_holders, late))

@@ -15,20 +15,28 @@ Rules of this file:
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from typing import Final
+from typing import Final, cast
 
-from raftcache.auth.permissions import Permissions, PrefixSet
+from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
+from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
-from raftcache.gateway.redis.protocol.packing import pack, unpack
+from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
 from raftcache.gateway.redis.protocol.replies import encode
+from raftcache.gateway.redis.protocol.rpcs import (
+    COUNT_SUBSCRIBERS,
+    PUBLISH,
+    SUBSCRIBER_PAGE,
+    SubscriberPages,
+    SubscriberQuery,
+)
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.subscriber_nodes import OnResponses, SubscriberNodes
-from raftcache.node.relay import RelayCallback
+from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
+from raftcache.ids import NodeId
+from raftcache.shard.rpc.endpoint import OnResponse
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""
@@ -45,25 +53,12 @@ COMPILED_BYTES_PER_BYTE: Final = 32
 """The memory of a compiled pattern, for each byte of its text."""
 DELIVERY_BYTES: Final = 1024
 """The memory of one entry in the delivery queue, without its messages."""
-TOO_MANY: Final = b"too many"
-"""The response to a request for subscriber counts whose channel names would not fit into a reply."""
-
-_PUBLISH_TOPIC: Final = b"redis.publish"
-_COUNT_TOPIC: Final = b"redis.channels"
 
 
 def encode_push(parts: list[object], protocol: int) -> bytes:
     """Encodes a pub/sub message or confirmation: as a push in RESP3, and as an array in RESP2."""
     data = encode(parts, protocol)
     return b">" + data[1:] if protocol == 3 else data
-
-
-def pack_count_request(permissions: Permissions, query: list[bytes]) -> bytes:
-    """Returns the request that counts subscribers for a user with `permissions`. `query` holds a kind of subscription, a
-    glob pattern and, optionally, names that replace the pattern.
-    """
-    prefixes = permissions.subscribable.prefixes + permissions.publishable.prefixes
-    return pack([pack(prefixes), b"all keys" if permissions.all_keys else b"", *query])
 
 
 class PubSub:
@@ -86,8 +81,8 @@ class PubSub:
         self._queued_bytes = 0
         self._draining = False
         self.nodes: SubscriberNodes = SubscriberNodes(env, self._has_subscribers, self._disconnect_all)
-        env.relay.handlers[_PUBLISH_TOPIC] = self._on_messages
-        env.relay.handlers[_COUNT_TOPIC] = self.count_subscribers
+        env.rpc.serve_deferred(PUBLISH, self._on_messages)
+        env.rpc.serve_deferred(COUNT_SUBSCRIBERS, self._on_query)
 
     def _has_subscribers(self) -> bool:
         """Returns whether any client of this node has a subscription."""
@@ -188,41 +183,29 @@ class PubSub:
         """Returns how many channels or patterns of this kind have a subscriber on this node."""
         return len(self._subscribers[kind])
 
-    def count_on_all_nodes(self, request: bytes, done: OnResponses) -> None:
-        """Calls `done` with the responses of `count_subscribers` on all nodes that have subscribers, or with an error."""
-        self.nodes.query(_COUNT_TOPIC, request, done)
+    def _on_query(self, from_node: NodeId, query: SubscriberQuery, done: OnResponse[SubscriberPages]) -> None:
+        """Serves `COUNT_SUBSCRIBERS`."""
+        steps = self._count_in_steps(self._subscribers[query.kind], query)
+        self._env.pacer.run(steps, cast("Callable[[object], None]", done))
 
-    def count_subscribers(self, request: bytes, done: RelayCallback) -> None:
-        """Counts the subscribers of channels or patterns on this node, and calls `done` with the response.
-
-        The request comes from `pack_count_request`. The response is `TOO_MANY`, or a packed list of pages. Each page is
-        a packed list in which names and their numbers of subscribers alternate.
-        """
-        self._env.pacer.run(self._count_in_steps(request), partial(_respond, done))
-
-    def _count_in_steps(self, request: bytes) -> Steps:
-        """Counts this node's subscribers of the channels or patterns that a packed PUBSUB request selects, yielding
-        after each name. Returns the packed names and counts, or `TOO_MANY` if they would not fit into a reply.
-        """
-        prefixes, all_keys, kind, glob, *names = unpack(request)
-        visible = PrefixSet(unpack(prefixes))
-        subscribers, pattern = self._subscribers[kind], GlobPattern(glob)
+    def _count_in_steps(self, subscribers: dict[bytes, dict[ClientState, None]], query: SubscriberQuery) -> Steps:
+        """Returns the `SubscriberPages` of the names that `query` selects, and yields after each name."""
+        names, visible, pattern = query.names, PrefixSet(query.visible_prefixes), GlobPattern(query.glob)
         pages: list[bytes] = []
-        page: list[bytes] = []
+        page: dict[bytes, int] = {}
         size = 0
         for name in list(dict.fromkeys(names) or subscribers):
-            # The name of a keyspace channel may hold the name of a key.
-            is_visible = bool(all_keys) if name.startswith(KEYSPACE_PREFIX) else visible.contains(name)
+            is_visible = query.sees_keyspace if name.startswith(KEYSPACE_PREFIX) else visible.contains(name)
             if is_visible and (names or pattern.matches(name)):
-                page += [name, b"%d" % len(subscribers.get(name, {}))]
+                page[name] = len(subscribers.get(name, {}))
                 size += len(name)
             if size > self._env.gateway.settings.batch_reply_bytes_max:
-                return TOO_MANY
+                return None
             if len(page) >= AT_ONCE_MAX:
-                pages.append(pack(page))
-                page = []
+                pages.append(SUBSCRIBER_PAGE.encode(page))
+                page = {}
             yield
-        return pack([*pages, pack(page)])
+        return [*pages, SUBSCRIBER_PAGE.encode(page)]
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
@@ -248,12 +231,12 @@ class PubSub:
         subscribers that received them.
         """
 
-        def add_up(outcome: list[bytes] | RaftCacheError) -> None:
-            done(outcome if isinstance(outcome, RaftCacheError) else sum(map(int, outcome)))
+        def add_up(outcome: list[int] | RaftCacheError) -> None:
+            done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
 
-        self.nodes.send_once(_PUBLISH_TOPIC, pack(messages), add_up)
+        self.nodes.send_once(PUBLISH, messages, add_up)
 
-    def _on_messages(self, messages: bytes, done: RelayCallback) -> None:
+    def _on_messages(self, from_node: NodeId, messages: list[bytes], done: OnResponse[int]) -> None:
         """Queues the messages that a node has published for delivery to this node's subscribers. It drops them if the
         queue is too large.
         """
@@ -263,17 +246,15 @@ class PubSub:
             self._env.limiter.on_refused("", "", reason)
             done(Overloaded(reason))
         else:
-            self.enqueue(self._deliver_all(messages), len(messages), partial(_respond, done))
+            self.enqueue(self._deliver_all(messages), command_memory(messages), cast("Callable[[object], None]", done))
 
-    def _deliver_all(self, messages: bytes) -> Steps:
-        """Delivers a packed list of messages to this node's subscribers, in steps. Returns the number of receivers as
-        decimal digits.
-        """
+    def _deliver_all(self, messages: list[bytes]) -> Steps:
+        """Delivers messages to this node's subscribers in steps, and returns the number of receivers."""
         receivers = [0]
-        for message in unpack(messages):
+        for message in messages:
             kind, channel, text = unpack(message)
             yield from self.deliver(kind, channel, text, ("", channel), receivers)
-        return b"%d" % receivers[0]
+        return receivers[0]
 
     def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
         """Queues a generator that delivers published messages. It runs after all earlier ones, and `done` gets its
@@ -394,11 +375,3 @@ def _charge_subscription(client: ClientState, size: int) -> None:
     """Adds `size` bytes, which may be negative, to the memory that is counted for the client's subscriptions."""
     client.subscriptions_bytes += size
     client.charge(size)
-
-
-def _respond(done: RelayCallback, result: object) -> None:
-    """Passes the result of counting subscribers or delivering messages to `done`, which sends it to the node that
-    asked. The result must be bytes or an error.
-    """
-    assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is not a response for another node"
-    done(result)

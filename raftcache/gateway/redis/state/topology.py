@@ -20,6 +20,7 @@ from zlib import crc32
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.fair_queue import FairQueue
+from raftcache.gateway.redis.protocol.rpcs import POLL_TOPOLOGY, TopologyReport
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -28,10 +29,8 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 
-POLL_INTERVAL_MS: Final = 500
-"""The interval between two polls of all nodes, and the timeout of one poll. ioredis waits one second for CLUSTER
-SLOTS.
-"""
+POLL_INTERVAL_MS: Final[int] = POLL_TOPOLOGY.timeout_ms
+"""The interval between two polls of all nodes."""
 CUT_OFF_MS: Final = 3 * POLL_INTERVAL_MS
 """How long polls must miss the majority before this node counts as cut off. One failed poll proves nothing, because
 this node may have stalled.
@@ -140,20 +139,20 @@ class RedisTopology:
         self._env = env
         self._databases = databases
         self._address = ""
-        self._checksum = ""
-        """A checksum of which master has which slots, or "" before the first poll."""
+        self._checksum: int | None = None
+        """A checksum of which master has which slots, or None before the first poll."""
         self._is_agreed = False
         """Whether all other members had the same checksum in the last poll."""
         self._minority_since_ns: int | None = None
         """The time since which only a minority of the nodes responds and some shard has no leader among them, or
         None.
         """
-        self._built_from: tuple[dict[NodeId, bytes], RoutingTable | None] = {}, None
+        self._built_from: tuple[dict[NodeId, TopologyReport], RoutingTable | None] = {}, None
         """The responses and the routing table from which the topology was last built."""
         self._slot_owners: Sequence[ShardId] = ()
         """The shard of each slot at the end of the last poll."""
         self._waiting: list[Callable[[], None]] = []
-        self._poll = Broadcast(env.gateway, env.relay, b"redis.topology", self._describe_self, POLL_INTERVAL_MS)
+        self._poll = Broadcast(env.node, POLL_TOPOLOGY, self._describe_self)
 
     def advertise(self, address: str) -> None:
         """Announces that this node serves Redis Cluster clients at `address`, and starts polling the other nodes for
@@ -192,10 +191,10 @@ class RedisTopology:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._env.relay.require_cluster()
+        self._env.node.require_engine()
         self._waiting.append(done)
         if len(self._waiting) == 1:
-            self._poll.send(b"", self._on_responses)
+            self._poll.send(None, self._on_responses)
 
     def _poll_periodically(self) -> None:
         """Asks all nodes which shards they lead, now and every `POLL_INTERVAL_MS`, to keep the targets of MOVED
@@ -205,17 +204,16 @@ class RedisTopology:
         with suppress(RaftCacheError):
             self.refresh(lambda: None)
 
-    def _describe_self(self, request: bytes) -> bytes:
-        """Returns this node's answer to a node that builds its Redis Cluster topology: the address at which it serves
-        cluster clients (empty if none), its checksum of the topology and the shards that it leads, separated by spaces.
-        """
+    def _describe_self(self, request: object) -> TopologyReport:
+        """Serves `POLL_TOPOLOGY`."""
         routes = self._env.gateway.routes
-        led: list[str] = []
+        led: list[ShardId] = []
         with suppress(Unavailable):
-            led = [str(shard) for shard in self._env.relay.led_shards() if routes.owns_slots(shard)]
-        return " ".join([self._address, self._checksum, *led]).encode()
+            replicas = self._env.node.require_engine().replicas.values()
+            led = sorted([each.shard for each in replicas if each.is_leader and routes.owns_slots(each.shard)])
+        return TopologyReport(self._address, self._checksum, led)
 
-    def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
+    def _on_responses(self, responses: dict[NodeId, TopologyReport]) -> None:
         """Ends a poll of all nodes: rebuilds the Redis Cluster topology if anything has changed since the last poll,
         and calls the callbacks that waited for it.
         """
@@ -227,20 +225,19 @@ class RedisTopology:
         for done in waiting:
             done()
 
-    def _rebuild(self, responses: dict[NodeId, bytes], table: RoutingTable) -> None:
+    def _rebuild(self, responses: dict[NodeId, TopologyReport], table: RoutingTable) -> None:
         """Builds the Redis Cluster topology (masters, replicas and their slots) from each node's address and the
         shards that it leads.
         """
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
-        checksums: set[str] = set()
-        for node, response in sorted(responses.items()):
-            address, checksum, *led = response.decode().split(" ")
-            if address and node != table.this_node:
-                checksums.add(checksum)
-            if address:
-                self.members[node] = TopologyNode(node, address)
-                leaders.update({ShardId(int(number)): self.members[node] for number in led})
+        checksums: set[int | None] = set()
+        for node, report in sorted(responses.items()):
+            if report.address and node != table.this_node:
+                checksums.add(report.checksum)
+            if report.address:
+                self.members[node] = TopologyNode(node, report.address)
+                leaders.update(dict.fromkeys(report.led_shards, self.members[node]))
         if 2 * len(responses) > len(table.nodes) or len(leaders) == len(table.shards):
             self._minority_since_ns = None
         elif self._minority_since_ns is None:
@@ -250,10 +247,10 @@ class RedisTopology:
         self.own_shards = {route.shard for route in self.members[table.this_node].shards}
         self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
         slots = sum([(2 << last) - (1 << first) for first, last in self.members[table.this_node].ranges()])
-        if self._checksum and slots != self.own_slots:
+        if self._checksum is not None and slots != self.own_slots:
             self.settled_ns = self._env.gateway.clock.monotonic_ns() + SETTLE_MS * NS_PER_MS
         masters = [(each.node, each.ranges()) for each in self.members.values() if each.shards]
-        self.own_slots, self._checksum = slots, str(crc32(repr(masters).encode()))
+        self.own_slots, self._checksum = slots, crc32(repr(masters).encode())
         self._is_agreed = checksums <= {self._checksum}
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:

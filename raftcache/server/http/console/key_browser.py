@@ -109,8 +109,8 @@ class KeyBrowser:
         engine = self._node.require_engine()
         shards = [engine.owner(pinned_slot(namespace))] if is_pinned(namespace) else list(engine.registry.owners)
         for shard in shards:
-            if self._node.relay.leader_of(shard) is None:
-                self._node.relay.invalidate_leader(shard)  # This looks for all unknown leaders at the same time.
+            if engine.registry.known_leader(shard) is None:
+                engine.router.invalidate_leader(shard)  # This looks for all unknown leaders at the same time.
         # Each shard is asked for twice its share, because keys do not spread evenly.
         share = min(limit, max(SHARD_KEYS_MIN, 2 * limit // len(shards)))
         parts = [
@@ -128,15 +128,16 @@ class KeyBrowser:
 
         Raises: `Unavailable` if no leader responds within `LEADER_TIMEOUT_NS`, or the shard has just been split.
         """
-        relay, clock = self._node.relay, self._node.clock
+        clock = self._node.clock
         give_up_ns = clock.monotonic_ns() + LEADER_TIMEOUT_NS
         while clock.monotonic_ns() < give_up_ns:
-            if (leader := relay.leader_of(shard)) is not None:
+            engine = self._node.require_engine()
+            if (leader := engine.registry.known_leader(shard)) is not None:
                 async with self._running:
                     await asyncio.sleep(0)  # A leader on this node responds at once, and clients must get their turn.
                     with suppress(Unavailable, OutcomeUnknown, DeadlineExpired, WrongShard):
                         return await PeerClient(self._node).call(leader, rpc, request)
-            relay.invalidate_leader(shard)
+            engine.router.invalidate_leader(shard)
             await asyncio.sleep(POLL_SECONDS)
         raise Unavailable(f"the leader of shard {shard} does not respond: try again")
 

@@ -6,6 +6,8 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.gateway.listener import ClientListener
+from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_comparison import Comparison
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
@@ -110,7 +112,7 @@ def test_a_write_before_the_leader_knows_the_waiter_is_not_missed() -> None:
     servers = RedisServers()
     nodes, writer = servers.nodes, servers.connect(servers.nodes.lead())
     writer.call("XADD s 1 f old")
-    nodes.hold_calls = lambda call: b"redis.waiters" in call.payload
+    nodes.hold_calls = lambda call: call.kind == UPDATE_WAITERS.number
     readers = [block(servers.connect(), "XREAD BLOCK 0 STREAMS s $") for _ in range(3)]
     popper = block(servers.connect(), "BLPOP q 0")
     writer.pipeline("XADD s 2 f new", "RPUSH q a")
@@ -132,7 +134,7 @@ def test_idle_waiters_hold_nothing_and_send_next_to_nothing(count: int) -> None:
     server, requests = servers.by_node[node], []
     index, servers.nodes.hold_calls = node.replica().raft.last_index, lambda call: bool(requests.append(call))
     pass_ticks(servers, 20)
-    assert 0 < sum(b"redis." in call.payload for call in requests) <= 6
+    assert 0 < sum(call.kind in (UPDATE_WAITERS.number, LEADER_CALL.number) for call in requests) <= 6
     assert (index, 0, count) == (
         node.replica().raft.last_index,
         server.env.limiter.in_flight,

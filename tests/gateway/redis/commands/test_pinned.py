@@ -9,8 +9,8 @@ import pytest
 from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.gateway.redis.commands import key_listing
-from raftcache.gateway.redis.execution.leader_call import TOPIC
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, pinned_slot
@@ -83,7 +83,7 @@ def test_a_pipeline_keeps_its_order_across_a_flush(servers: RedisServers, wire: 
         servers.connect(nodes.lead(shard)),
     )
     wire.call("SETRANGE session 0 x")
-    nodes.hold_calls = lambda call: TOPIC in call.payload
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
     wire.send("SETRANGE data 0 x")
     nodes.run()
     wire.send("SET flag 1")
@@ -103,7 +103,7 @@ def test_a_pipeline_of_sets_is_applied_once_when_its_leader_dies(quota: int, wri
     wire, leader = servers.connect(), servers.nodes.lead()
     wire.pipeline(f"CONFIG SET maxmemory {quota}b", "SET 0 0")
     servers.nodes.lose_answers = lambda call: call.target == leader.node
-    servers.nodes.hold_calls = lambda call: TOPIC in call.payload and call.target == leader.node
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and call.target == leader.node
     wire.send(*[f"SET {number} {'v' * 1000}" for number in range(20)])
     servers.nodes.run()
     assert [written, b"OK"] == servers.connect(leader).pipeline("DBSIZE", "SET 0 later")
@@ -129,7 +129,7 @@ def test_a_pipeline_of_reads_needs_the_leader_only_if_they_are_served_out_of_ord
 
     if reordered:
         dispatcher._gateway = replace(gateway, node=SimpleNamespace(submit=submit))
-    servers.nodes.hold_calls = lambda call: TOPIC in call.payload and bool(calls.append(call))
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and bool(calls.append(call))
     wire.send("GET k", "GET k")
     servers.nodes.run()
     dispatcher._gateway = gateway

@@ -5,6 +5,7 @@ import socket
 
 import pytest
 
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, packed, script
 
 SCRIPTS = r"""
@@ -77,9 +78,9 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
     servers = RedisServers()
     wire, leader = servers.connect(), next(node for node in servers.nodes if node.leads())
     name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
-    handlers, unsent = leader.server.relay.handlers, []
-    on_call = handlers[b"redis.leader_call"]
-    handlers[b"redis.leader_call"] = lambda message, _: on_call(message, unsent.append)
+    handlers, unsent = leader.server.env.rpc._handlers, []
+    on_call = handlers[LEADER_CALL.number]
+    handlers[LEADER_CALL.number] = lambda node, message, _: on_call(node, message, unsent.append)
     wire.send(*[f"EVALSHA {name} 1 n"] * 20)
     servers.until(lambda: any(isinstance(response, bytes) for response in unsent))
     leader.crash()

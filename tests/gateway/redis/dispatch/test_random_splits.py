@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.shard.rpc.messages import FORWARD
 from tests.framework.gateway.redis_servers import COUNT, Wire, Words, script
 from tests.framework.gateway.split_servers import SplitServers
@@ -46,7 +46,7 @@ def test_each_command_takes_effect_once_and_gets_no_error(seed: int) -> None:
         return [Repeater(servers.connect(chance.choice(list(nodes))), command) for command in commands]
 
     def is_hit(call: RecordedRpc) -> bool:
-        return (call.kind == FORWARD.number or TOPIC in call.payload) and chance.random() < 0.04
+        return (call.kind == FORWARD.number or call.kind == LEADER_CALL.number) and chance.random() < 0.04
 
     push = "local n = redis.call('incr', KEYS[1]) redis.call('rpush', KEYS[2], n) return n"
     pushers = repeaters([script(push, f"{tag}pushed", f"{tag}queue") for tag in TAGS])

@@ -8,8 +8,9 @@ import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_KEYS, BATCH_NS, CallBatch
-from raftcache.gateway.redis.execution.leader_call import TOPIC, LeaderCall
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.running_call import RunningCall
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
@@ -215,7 +216,7 @@ def test_the_calls_of_a_batch_count_once_when_its_leader_dies(servers: RedisServ
 def test_a_late_first_attempt_does_not_spoil_the_batch_that_it_joins(servers: RedisServers) -> None:
     """Its retry has committed long ago, so the others must not see its write."""
     nodes, wire = servers.nodes, servers.connect()
-    nodes.hold_calls = lambda call: TOPIC in call.payload and not nodes.held
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and not nodes.held
     assert 1 == wire.call(INCR)
     wires = servers.send_together([INCR], [INCR], late=[nodes.held[0]])
     assert [2, 3] == [each.replies(1)[0] for each in wires]

@@ -11,9 +11,9 @@ import pytest
 from faults.checkers.linearizability.objects import check_list
 from faults.history import Json, Op, Status
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.leader_call import TOPIC
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.operations import CheckUnchanged
@@ -97,7 +97,7 @@ def simulate(seed: int) -> tuple[list[Op], int]:
     servers, draw = RedisServers(settings=RedisSettings()), random.Random(seed)
     nodes, history, clock, largest = servers.nodes, list[Op](), count(1), 0
     clients = [client(servers, node, draw, history, clock) for node in [*nodes] * (CLIENTS // 3)]
-    nodes.hold_calls = lambda call: TOPIC in call.payload or draw.random() < 0.2
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number or draw.random() < 0.2
     for number in range(ROUNDS):
         for each in clients:
             next(each)
@@ -108,7 +108,7 @@ def simulate(seed: int) -> tuple[list[Op], int]:
             nodes.let_go(nodes.held.pop())
         nodes.deliver_mail()
         deposes = number % 15 == 7
-        nodes.lose_answers = lambda call, deposes=deposes: deposes and TOPIC in call.payload
+        nodes.lose_answers = lambda call, deposes=deposes: deposes and call.kind == LEADER_CALL.number
         for node in nodes:
             node.scheduler.step()
             commits = [getattr(request.operation, "replies", ()) for request in node.engine.pending._sinks]

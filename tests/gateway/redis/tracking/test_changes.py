@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.statemachine.operations import DeleteMany, Put, Touch
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, LONG_DEADLINE, RedisServers, opened, script
 from tests.framework.gateway.split_servers import SplitServers
@@ -70,7 +70,7 @@ def test_an_invalidation_follows_the_reply_of_a_read_in_flight() -> None:
     nodes, receiver = servers.nodes, CachingWire(servers.connect())
     direct = CachingWire(servers.connect())
     redirecting = CachingWire(servers.connect(), f"REDIRECT {receiver.call('CLIENT ID')}")
-    nodes.hold_calls = lambda call: TOPIC in call.payload
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
     for each in (direct, redirecting):
         each.wire.send("STRLEN k")
     servers.until(lambda: len(nodes.held) == 2)
@@ -121,7 +121,7 @@ def test_a_flush_invalidates_all_keys_of_its_readers(monkeypatch: pytest.MonkeyP
     services = reader.wire.connection.client.services
     listed = services.databases.catalog.cached()
     monkeypatch.setattr(services.databases.catalog, "cached", lambda: listed)
-    services.env.relay.require_engine().watches._checking = True
+    services.env.node.require_engine().watches._checking = True
     writer.call("FLUSHDB")
     assert None in reader.take(12)
     assert [] == bystander.take(0)

@@ -1,0 +1,85 @@
+"""The RPCs between the Redis servers of different nodes. `blocking.messages` has the one for blocked clients.
+
+They are declared here because their handlers are compiled. Where a client chooses the size of a request, the limits of
+its command bound it.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from raftcache.ids import NodeId, ShardId
+from raftcache.shard.rpc.declaration import MessageCodec, Rpc
+
+LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
+"""Runs commands at their slot's leader, by the client's deadline. `execution.leader_call` defines the bytes."""
+
+# --- Broadcasts -------------------------------------------------------------------------------------------------------
+
+BROADCAST_TIMEOUT_MS: Final = 2000
+"""How long a command waits for a node to adopt its change. That is well below clients' timeouts of 5 s."""
+
+SET_SLOW_LOG: Final = Rpc(131, tuple[str, int], None, timeout_ms=BROADCAST_TIMEOUT_MS)
+"""Sets the slow log's setting with this name to this value."""
+
+SET_EVENT_FLAGS: Final = Rpc(132, str, None, timeout_ms=BROADCAST_TIMEOUT_MS, request_bytes_max=None)
+"""Sets `notify-keyspace-events`."""
+
+LOAD_SCRIPT: Final = Rpc(133, tuple[int, bytes], None, timeout_ms=BROADCAST_TIMEOUT_MS, request_bytes_max=None)
+"""Caches a script for the user with this id."""
+
+FLUSH_SCRIPTS: Final = Rpc(134, int, None, timeout_ms=BROADCAST_TIMEOUT_MS)
+"""Removes the cached scripts of the user with this id."""
+
+
+class TopologyReport(Struct, array_like=True):
+    """What one node contributes to the Redis Cluster topology."""
+
+    address: str
+    """The address of its cluster port, or "" if it has none."""
+    checksum: int | None
+    """A checksum of which master has which slots in its own topology, or None before its first poll."""
+    led_shards: list[ShardId]
+
+
+POLL_TOPOLOGY: Final = Rpc(135, None, TopologyReport, timeout_ms=500)
+"""Returns the receiver's report. The timeout is half of the time for which ioredis waits for CLUSTER SLOTS."""
+
+# --- Pub/sub ----------------------------------------------------------------------------------------------------------
+
+
+class SubscriberLeaseRequest(Struct, array_like=True):
+    """A request to a grantor of the leases that `state.subscriber_nodes` describes."""
+
+    grantors: list[NodeId]
+    """The grantors as the sender sees them, in order."""
+    renews: bool
+
+
+SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
+"""Either renews the sender's lease and returns an empty list, or returns the nodes that may have a lease."""
+
+PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
+"""Delivers messages to the receiver's subscribers, and returns the number of deliveries."""
+
+
+class SubscriberQuery(Struct, array_like=True):
+    """Selects the channels or patterns whose subscribers PUBSUB counts."""
+
+    kind: bytes
+    """The kind of subscription."""
+    glob: bytes
+    names: list[bytes]
+    """If not empty, these names are selected, and `glob` is ignored."""
+    visible_prefixes: list[bytes]
+    """The prefixes of the names that the user may see."""
+    sees_keyspace: bool
+    """Whether the user may see keyspace channels, whose names may hold those of keys."""
+
+
+SUBSCRIBER_PAGE: Final = MessageCodec(dict[bytes, int], None)
+"""Encodes the numbers of subscribers of a few names. Coding all names in one step would stall the event loop."""
+SubscriberPages = list[bytes] | None
+
+COUNT_SUBSCRIBERS: Final = Rpc(138, SubscriberQuery, SubscriberPages, timeout_ms=4500, request_bytes_max=None)
+"""Returns the receiver's counts as `SUBSCRIBER_PAGE`s, or None if the names would not fit into a reply."""
