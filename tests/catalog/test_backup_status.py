@@ -9,7 +9,7 @@ from raftcache.catalog.metadata import NodeMetadata, initial_metadata
 from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import InvalidRequest
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.admin.cluster_status import cluster_info
+from tests.framework.nodes.metadata import cluster_info
 
 HOUR = 3_600_000
 NOW = 1000 * HOUR

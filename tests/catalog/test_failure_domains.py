@@ -8,7 +8,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_me
 from raftcache.catalog.placement import Locality
 from raftcache.controller.balancer.cluster_view import MoveReplica
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.admin.cluster_status import cluster_info
+from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.model_cluster import ModelCluster, in_three_zones
 
 

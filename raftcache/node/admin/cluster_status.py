@@ -24,16 +24,6 @@ STEP_SHARDS: Final = 100
 """The number of shards whose status is computed in one event-loop iteration. That takes a few milliseconds."""
 
 
-def cluster_info(metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int = 0) -> ClusterInfo:
-    """Returns the status of the cluster, given the reports of the nodes that responded. The other nodes count as down.
-    `now_ms` is the time in milliseconds since 1970, without which no backup counts as overdue.
-    """
-    info = ClusterInfo(metadata.cluster, metadata.epoch)
-    for _ in fill_in_steps(info, metadata, statuses, now_ms):
-        continue
-    return info
-
-
 def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int) -> Iterator[None]:
     """Fills the empty `info` with the status of the cluster at the time `now_ms`, given the reports of the nodes that
     responded.

@@ -9,11 +9,11 @@ from raftcache.catalog.jobs import JobState, RollingRestartSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.raft import Ready
 from raftcache.raft.log import PAGE_ENTRIES_MAX
 from raftcache.server.http.readiness import readiness_checks
 from tests.framework.nodes.cluster import InProcessCluster
+from tests.framework.nodes.metadata import cluster_info
 
 FIRST, SECOND = RollingRestartSpec("", runner=1, done=(NodeId(1),)), RollingRestartSpec("", runner=2)
 

@@ -11,7 +11,7 @@
 - `watch_cluster`: such a cluster for the tests of watches.
 - `watch_stream`: the client end of a `Watch` stream to one of its nodes.
 - `replica_state`: reads a replica's state, and takes its checkpoints.
-- `metadata`: builds cluster metadata without any nodes.
+- `metadata`: builds cluster metadata and the status of a cluster without any nodes.
 - `metadata_cluster`: runs the real balancer, jobs and patches on the cluster metadata alone.
 - `model_cluster`: runs the real balancer over a numeric model of a cluster.
 """

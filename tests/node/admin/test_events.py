@@ -1,12 +1,12 @@
 """Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
 
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.node.admin.event_replication import STORE_EVENTS, EventReplicator, keeper_nodes
 from raftcache.node.status import ProcessFindings
 from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent
 from raftcache.telemetry.journal import BYTES_MAX, EventJournal
 from raftcache.telemetry.problem_times import ProblemTimes
 from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, RecordedRpc, administer
+from tests.framework.nodes.metadata import cluster_info
 
 
 class Journals:

@@ -8,7 +8,6 @@ from raftcache.catalog.changes.membership import learner_lag
 from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, JobSpec, ReplicaChangeSpec
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.raft.messages import AppendEntries
 from raftcache.server.http.readiness import readiness_checks
@@ -25,6 +24,7 @@ from tests.framework.nodes.cluster import (
     voters,
 )
 from tests.framework.nodes.job_cluster import SPARE, cluster, submit
+from tests.framework.nodes.metadata import cluster_info
 
 
 def status(nodes: InProcessCluster) -> ClusterInfo:

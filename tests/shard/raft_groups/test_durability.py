@@ -8,7 +8,6 @@ import pytest
 
 from raftcache.errors import OutcomeUnknown, StorageFull
 from raftcache.ids import Index, NodeId, ShardId, Term
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import AppendEntriesReply, Ready, VoteReply
 from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
@@ -35,6 +34,7 @@ from tests.framework.nodes.cluster import (
     administer,
     at_end_nothing_in_flight,
 )
+from tests.framework.nodes.metadata import cluster_info
 
 
 def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:

@@ -15,7 +15,6 @@ from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NodeId, ReplicaId, ShardId
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, TENURE_NS
@@ -35,6 +34,7 @@ from tests.framework.nodes.cluster import (
     settled,
     voters,
 )
+from tests.framework.nodes.metadata import cluster_info
 
 
 def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:

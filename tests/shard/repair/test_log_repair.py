@@ -6,10 +6,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.statemachine.operations import GetResult, WriteResult
 from raftcache.storage.wal.inspection import inspect_wal
 from tests.framework.nodes.cluster import DATA, SHARD, InProcessCluster, InProcessNode, ProcessEnded
+from tests.framework.nodes.metadata import cluster_info
 from tests.simulation.zoo import broken
 
 LOG = f"{DATA}/log"

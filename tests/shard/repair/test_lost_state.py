@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import PreconditionFailed
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.raft.configuration import ConfigurationChange, is_joint
 from raftcache.server.http.readiness import readiness_checks
@@ -14,6 +13,7 @@ from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.rpc.messages import TransferLeaderRequest
 from raftcache.statemachine.operations import WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
+from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.replica_state import (
     KEY,
     checkpoint,

@@ -13,8 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.ids import CATALOG_SHARD, ShardId
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.shard.replica.replica import Replica
+from tests.framework.nodes.metadata import cluster_info
 from tests.simulation.checkers.convergence import run_until
 from tests.simulation.checkers.liveness import BOUND_MS, start_probes
 from tests.simulation.world.event_kinds import EventKind

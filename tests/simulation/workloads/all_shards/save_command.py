@@ -25,13 +25,13 @@ from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.backup import BackupService
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.node.admin.cluster import ClusterAdmin
-from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.node.node import Node
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.backup.stream import pack
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.state import read_commit
+from tests.framework.nodes.metadata import cluster_info
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Step, Steps
 from tests.simulation.world.nodes import SimulatedClock
 
