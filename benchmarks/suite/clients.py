@@ -1,10 +1,9 @@
 """The Python client beside the ordinary one: calls of one process, on one key of one cluster, by tasks of a loop and by threads.
 
     raftcache      AsyncClient and Client, with sessions, on the client's own transport
-    + grpcio       the same on grpcio
     stubs          grpc.aio's and grpcio's channel with the generated stubs: no sessions, no retries, no routing
 
-All of them go to the leader, one after the other in each run, so that what is behind them is the same.
+Both go to the leader, one after the other in each run, so that what is behind them is the same.
 """
 
 import asyncio
@@ -22,11 +21,9 @@ from benchmarks.measure.measurement import OURS, STUBS, Measurement
 from benchmarks.measure.systems import Raftcache
 from benchmarks.suite.throughput import ONE_KEY, VALUE, CheckedLoad, Plan
 from raftcache import AsyncClient, Client
-from raftcache.client.model.options import Transport
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 
-OURS_ON_GRPCIO = "raftcache + grpcio"
-KINDS: tuple[tuple[str, Transport | None], ...] = ((STUBS, None), (OURS, "http2"), (OURS_ON_GRPCIO, "grpcio"))
+KINDS = (STUBS, OURS)
 THREADS = (1, 64)
 TIMEOUT_SECONDS = 30.0
 
@@ -39,25 +36,25 @@ def by_tasks(system: Raftcache, plan: Plan) -> None:
     for outstanding in plan.outstanding:
         for number in range(len(KINDS)):
             # The order rotates with the run, because the machine's state differs between the first and the last.
-            name, transport = KINDS[(number + plan.run) % len(KINDS)]
-            asyncio.run(_by_tasks(system, plan, name, transport, outstanding))
+            name = KINDS[(number + plan.run) % len(KINDS)]
+            asyncio.run(_by_tasks(system, plan, name, outstanding))
 
 
 def by_threads(system: Raftcache, plan: Plan) -> None:
     """Measures puts and gets of each blocking client, with several numbers of threads."""
     for outstanding in THREADS:
         for number in range(len(KINDS)):
-            name, transport = KINDS[(number + plan.run) % len(KINDS)]
-            with _blocking(system.leader(), transport) as calls:
+            name = KINDS[(number + plan.run) % len(KINDS)]
+            with _blocking(system.leader(), name) as calls:
                 for operation, call in calls.items():
                     _run_threads(call, outstanding, plan.warm_up_seconds)
                     with _measured(system, plan, f"{operation}, threads", name, outstanding) as take:
                         take(_run_threads(call, outstanding, plan.seconds))
 
 
-async def _by_tasks(system: Raftcache, plan: Plan, name: str, transport: Transport | None, outstanding: int) -> None:
+async def _by_tasks(system: Raftcache, plan: Plan, name: str, outstanding: int) -> None:
     leader = system.leader()
-    if transport is None:
+    if name == STUBS:
         async with grpc.aio.insecure_channel(leader) as channel:
             stub: Any = kv_pb2_grpc.KvServiceStub(channel)
             calls: dict[str, Callable[[], Awaitable[Any]]] = {
@@ -66,7 +63,7 @@ async def _by_tasks(system: Raftcache, plan: Plan, name: str, transport: Transpo
             }
             await _tasks_of(system, plan, name, calls, outstanding)
     else:
-        async with AsyncClient(leader, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+        async with AsyncClient(leader, timeout=TIMEOUT_SECONDS) as rc:
             await _tasks_of(
                 system, plan, name, {"put": lambda: rc.put(ONE_KEY, VALUE), "get": lambda: rc.get(ONE_KEY)}, outstanding
             )
@@ -128,8 +125,8 @@ def _run_threads(call: Callable[[], Any], outstanding: int, seconds: float) -> T
 
 
 @contextmanager
-def _blocking(leader: str, transport: Transport | None) -> Iterator[dict[str, Callable[[], Any]]]:
-    if transport is None:
+def _blocking(leader: str, name: str) -> Iterator[dict[str, Callable[[], Any]]]:
+    if name == STUBS:
         with grpc.insecure_channel(leader) as channel:
             stub: Any = kv_pb2_grpc.KvServiceStub(channel)
             yield {
@@ -137,7 +134,7 @@ def _blocking(leader: str, transport: Transport | None) -> Iterator[dict[str, Ca
                 "get": lambda: stub.Get(kv_pb2.GetRequest(key=ONE_KEY), timeout=TIMEOUT_SECONDS),
             }
     else:
-        with Client(leader, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+        with Client(leader, timeout=TIMEOUT_SECONDS) as rc:
             yield {"put": lambda: rc.put(ONE_KEY, VALUE), "get": lambda: rc.get(ONE_KEY)}
 
 

@@ -20,12 +20,12 @@
 - `refresh_workers`: the threads and tasks in which `@cached` recomputes results in the background.
 - `caching`: the `@cached` decorator, built on both clients.
 - `local_cache`: the copies of hot keys from which a client with a `Cache` answers reads.
-- `transport`: connections, over the client's own HTTP/2 or over grpcio.
+- `transport`: the connections to the nodes.
 - `flows`: routing, retries, sessions, batches and leases, written once for both clients.
 - `model`: operations, conditions, results, errors and options.
 
 Rules of this package:
-- it imports protobuf and googleapis-common-protos, grpcio only if that transport is chosen, and nothing of the server;
+- it imports protobuf and googleapis-common-protos, grpcio only for the admin commands, and nothing of the server;
 - a flow decides and never waits. A driver waits and never decides. A transport reports the outcome of a call, and
   whether the node can have received it;
 - a write whose outcome is unknown raises `AmbiguousResult`. It is never reported as a failure or as a success.

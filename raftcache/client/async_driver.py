@@ -47,7 +47,7 @@ class AsyncDriver:
         self.core = new_core(options, asyncio.Event, cluster)
         self.process_id = os.getpid()
         self.loop = loop
-        self.transport = _transport_class(options)(options, loop)
+        self.transport = AsyncTransport(options, loop)
         self.refreshes = RefreshTasks()
         self._shielded: set[asyncio.Task[Any]] = set()
         """The tasks of the `Shielded` steps that are running. They may outlive their callers, so no TaskGroup owns them."""
@@ -183,14 +183,3 @@ async def _await_shielded(task: asyncio.Task[T]) -> T:
                 await asyncio.wait([task], timeout=deadline - loop.time())
         raise
     return task.result()
-
-
-def _transport_class(options: ClientOptions) -> type[AsyncTransport]:
-    """Returns the class that carries an `AsyncClient`'s requests: the one on grpcio if `options` ask for it, otherwise
-    the client's own HTTP/2.
-    """
-    if options.transport == "grpcio":
-        from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
-
-        return GrpcioAsyncTransport
-    return AsyncTransport

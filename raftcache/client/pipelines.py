@@ -28,7 +28,7 @@ from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import PIPELINE, Operation
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.client.transport.channels import AsyncMessageStream
+from raftcache.client.transport.async_transport import AsyncMessageStream
 from raftcache.v1.kv_pb2 import PipelineRequest, PipelineResponse
 
 T = TypeVar("T")

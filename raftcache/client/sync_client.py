@@ -13,7 +13,7 @@ from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.expiry import Duration
 from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, ConfiguredClient, Consistency
 from raftcache.client.model.results import CacheStats, Entry, EventKind
-from raftcache.client.sync_driver import SyncDriver, SyncTransport
+from raftcache.client.sync_driver import SyncDriver
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 
 if TYPE_CHECKING:
@@ -204,15 +204,4 @@ class Client(SyncMethods, ConfiguredClient):
         """Returns a new driver (the object that holds the client's connections and performs its I/O). `cluster` is the
         id of the cluster that the nodes must belong to, or empty if that is not known yet.
         """
-        return SyncDriver(self._options, cluster, self._new_transport())
-
-    def _new_transport(self) -> SyncTransport:
-        """Returns a new object that carries the client's gRPC requests: through grpcio if the options ask for it,
-        otherwise through the client's own HTTP/2.
-        """
-        # Imported late: grpcio is slow to import, and starts threads that do not survive a fork.
-        if self._options.transport == "grpcio":
-            from raftcache.client.transport.grpcio_transport import GrpcioTransport
-
-            return GrpcioTransport(self._options)
-        return BlockingTransport(self._options)
+        return SyncDriver(self._options, cluster, BlockingTransport(self._options))

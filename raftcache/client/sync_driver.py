@@ -7,18 +7,19 @@ import time
 from collections.abc import Callable
 from random import Random
 from threading import Event
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, RunFlow, Shielded, Step, WaitFor
+from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Shielded, Step, WaitFor
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
 from raftcache.client.refresh_workers import RefreshThreads
+from raftcache.client.transport.http2.blocking_transport import BlockingStream, BlockingTransport
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 
@@ -40,73 +41,12 @@ def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str
     return core
 
 
-class SyncByteStream(Protocol):
-    """A bidirectional stream of messages as bytes. One thread may write, one may read, and any thread may cancel it."""
-
-    failure: CallFailure | None
-    """Why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
-
-    def write(self, message: bytes) -> None:
-        """Queues a message, without blocking."""
-        ...
-
-    def drain(self) -> bool:
-        """Blocks until the next message may be written. Returns false if the stream is over."""
-        ...
-
-    def end(self) -> None:
-        """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
-        ...
-
-    def read(self, seconds: float) -> bytes | None:
-        """Waits for the next message and returns it, or None if the stream has ended.
-
-        Raises: `TimeoutError` after `seconds`. The stream stays usable.
-        """
-        ...
-
-    def cancel(self, why: str) -> None:
-        """Aborts the stream with the reason `why`, unless it has ended."""
-        ...
-
-
-class SyncTransport(Protocol):
-    """Sends the gRPC calls and streams of a blocking client. Implementations are thread-safe."""
-
-    def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
-        """Sends one gRPC request, blocks, and returns the response message or a `CallFailure`.
-
-        While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
-        changed.
-        Raises: `ConfigError` for a configuration that no retry can fix; `ClientClosed`.
-        """
-        ...
-
-    def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
-        """Sends several calls concurrently, blocks, and returns the response message or `CallFailure` of each, in
-        order.
-        """
-        ...
-
-    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> SyncByteStream:
-        """Opens a stream of the gRPC method `path` without blocking. `cluster` is the id of the cluster that the node
-        must belong to, and `authorization` the header with the credentials.
-
-        Raises: `ConfigError` for a configuration that no retry can fix; `ClientClosed`.
-        """
-        ...
-
-    def close(self) -> None:
-        """Closes all connections, which ends the calls in flight."""
-        ...
-
-
 class SyncMessageStream(Generic[Request, Response]):
     """A blocking bidirectional stream of protobuf messages, which it encodes and parses on top of a
-    `SyncByteStream`.
+    `BlockingStream`.
     """
 
-    def __init__(self, stream: SyncByteStream, method: StreamMethod[Request, Response]) -> None:
+    def __init__(self, stream: BlockingStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
         self._method = method
         self.drain = stream.drain
@@ -143,7 +83,7 @@ class SyncDriver:
     It is thread-safe, and belongs to one process: a forked child creates its own.
     """
 
-    def __init__(self, options: ClientOptions, cluster: str, transport: SyncTransport) -> None:
+    def __init__(self, options: ClientOptions, cluster: str, transport: BlockingTransport) -> None:
         self.core = new_core(options, Event, cluster)
         self.process_id = os.getpid()
         self.transport = transport

@@ -21,7 +21,8 @@ from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import SERVICE, StreamMethod
 from raftcache.client.sync_driver import SyncDriver, SyncMessageStream
-from raftcache.client.transport.channels import AsyncChannels, AsyncMessageStream
+from raftcache.client.transport.async_transport import AsyncMessageStream
+from raftcache.client.transport.http2.asyncio_channel import Http2Channels
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Compacted, Unavailable
 from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest, WatchResponse
@@ -157,7 +158,7 @@ class _ResumeState:
 class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
-    async def read(self, channels: AsyncChannels) -> list[WatchResponse]:
+    async def read(self, channels: Http2Channels) -> list[WatchResponse]:
         """Waits for the watch's next complete response, reconnecting as necessary, and returns it as the list of
         fragments in which it came.
 
@@ -175,7 +176,7 @@ class AsyncResumingStream(_ResumeState):
             if responses := self._on_response(response, self._stream.failure):
                 return responses
 
-    async def _next(self, channels: AsyncChannels) -> WatchResponse | None:
+    async def _next(self, channels: Http2Channels) -> WatchResponse | None:
         """Returns the next response, or None if the stream has ended. It opens a stream if there is none. Raises:
         `TimeoutError` if the stream stays silent.
         """
@@ -188,7 +189,7 @@ class AsyncResumingStream(_ResumeState):
         finally:
             self._on_waited(began)
 
-    async def _open(self, channels: AsyncChannels) -> None:
+    async def _open(self, channels: Http2Channels) -> None:
         """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
         received.
         """

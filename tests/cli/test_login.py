@@ -14,7 +14,6 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.profiles import load_profiles, profiles_path
 from raftcache.cli.toolkit.target import Target
 from raftcache.client.model.credentials import Credentials
-from raftcache.client.model.options import TRANSPORTS, Transport
 from tests.framework.cli.shell import Run
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Node, running
@@ -103,12 +102,11 @@ def test_a_user_with_one_prefix_can_use_the_whole_client(node: Node) -> None:
             rc.get("other")
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
-def test_a_revocation_ends_what_a_client_has_open(node: Node, transport: Transport) -> None:
+def test_a_revocation_ends_what_a_client_has_open(node: Node) -> None:
     """A watch and a pipeline work with a token, and then raise its revocation, and a lease is lost."""
     token, revoke = new_token(node)
     with (
-        Client(node.address, token=token, transport=transport, timeout=TIMEOUT_SECONDS) as rc,
+        Client(node.address, token=token, timeout=TIMEOUT_SECONDS) as rc,
         rc.watch("m:w") as watch,
         rc.pipeline() as pipeline,
         rc.lease("m:w", ttl=2) as lease,
@@ -123,12 +121,11 @@ def test_a_revocation_ends_what_a_client_has_open(node: Node, transport: Transpo
         assert lease.lost.wait(TIMEOUT_SECONDS)
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_a_token_is_rotated_under_an_open_watch(node: Node, transport: Transport) -> None:
+async def test_a_token_is_rotated_under_an_open_watch(node: Node) -> None:
     """An asyncio client whose function returns the next token sees no error when the old one is revoked."""
     token, revoke = new_token(node)
     async with (
-        AsyncClient(node.address, token=lambda: token, transport=transport, timeout=TIMEOUT_SECONDS) as rc,
+        AsyncClient(node.address, token=lambda: token, timeout=TIMEOUT_SECONDS) as rc,
         rc.watch("m:r") as watch,
     ):
         await rc.put("m:r", b"1")

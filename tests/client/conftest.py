@@ -1,12 +1,11 @@
 """The fixtures of the client's tests: one real cluster for all of them, and one interface for both clients."""
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from raftcache.client import AsyncClient, Client
-from raftcache.client.model.options import TRANSPORTS, Transport
 from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, running
 
@@ -18,16 +17,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield found
 
 
-@pytest.fixture(params=[each if each == "http2" else pytest.param(each, marks=pytest.mark.slow) for each in TRANSPORTS])
-def transport(request: pytest.FixtureRequest) -> Transport:
-    """Runs the test once with each transport. `make test` runs only the default one."""
-    return cast(Transport, request.param)
-
-
 @pytest.fixture
-def client(cluster: Cluster, transport: Transport) -> Iterator[Client]:
+def client(cluster: Cluster) -> Iterator[Client]:
     """A client of the shared cluster, with a long timeout."""
-    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as found:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as found:
         yield found
 
 
@@ -51,11 +44,11 @@ class Awaited:
 
 
 @pytest.fixture(params=["threads", "asyncio"])
-async def rc(request: pytest.FixtureRequest, cluster: Cluster, transport: Transport) -> AsyncIterator[Any]:
+async def rc(request: pytest.FixtureRequest, cluster: Cluster) -> AsyncIterator[Any]:
     """Runs the test once with `AsyncClient`, and once with `Client` behind the same interface."""
     if request.param == "threads":
-        with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as client:
+        with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
             yield Awaited(client)
     else:
-        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as client_of_loop:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client_of_loop:
             yield client_of_loop

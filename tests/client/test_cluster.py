@@ -10,8 +10,6 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed, DeadlineExceeded
-from raftcache.client.model.options import TRANSPORTS, Transport
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.errors import CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
@@ -19,10 +17,7 @@ from tests.framework.processes.cluster import Cluster
 
 def endpoints_of(rc: Client) -> set[str]:
     """Whom a client has connected to."""
-    transport: Any = rc._driver.transport
-    if isinstance(transport, BlockingTransport):
-        return set(transport._pools)
-    return {endpoint for endpoint, _ in transport._pool._entries}
+    return set(rc._driver.transport._pools)
 
 
 @pytest.fixture
@@ -31,7 +26,6 @@ def name() -> str:
     return uuid.uuid4().hex[:12]
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_what_is_written_is_read(rc: Any, name: str) -> None:
     """An entry tells value, version and revisions; an absent key is None; an empty value is a value."""
     assert await rc.get(name) is None
@@ -178,13 +172,9 @@ async def test_the_cluster_tells_its_layout(rc: Any, cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sessions", [False, True])
-def test_a_client_may_go_through_one_endpoint(
-    cluster: Cluster, name: str, sessions: bool, transport: Transport
-) -> None:
+def test_a_client_may_go_through_one_endpoint(cluster: Cluster, name: str, sessions: bool) -> None:
     """A load balancer's address is enough, with and without sessions."""
-    with Client(
-        cluster.nodes[0].address, routing="gateway", sessions=sessions, timeout=TIMEOUT_SECONDS, transport=transport
-    ) as rc:
+    with Client(cluster.nodes[0].address, routing="gateway", sessions=sessions, timeout=TIMEOUT_SECONDS) as rc:
         keys = [f"{name}{i}" for i in range(50)]
         assert [1] * 50 == rc.batch([ops.incr(key) for key in keys])
         assert all(2 == rc.incr(key) for key in keys[:8])
@@ -208,23 +198,23 @@ def test_threads_share_a_client(client: Client, name: str) -> None:
 
 
 @pytest.mark.slow
-async def test_tasks_share_a_client(cluster: Cluster, name: str, transport: Transport) -> None:
+async def test_tasks_share_a_client(cluster: Cluster, name: str) -> None:
     """Tasks share one client, also with more concurrent writes than the session window allows."""
     async with (
-        AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc,
+        AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc,
         asyncio.TaskGroup() as group,
     ):
         for number in range(1_200):
             group.create_task(rc.incr(name), name=f"incr-{number}")
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         entry = await rc.get(name)
         assert entry is not None
         assert b"1200" == entry.value
 
 
-async def test_a_cancelled_task_leaves_the_client_usable(cluster: Cluster, name: str, transport: Transport) -> None:
+async def test_a_cancelled_task_leaves_the_client_usable(cluster: Cluster, name: str) -> None:
     """A cancelled task releases its sequence number, and other calls go on."""
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         await rc.put(name, b"v")
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(rc.incr(name + str(i)), name=f"incr-{i}") for i in range(20)]
@@ -252,15 +242,15 @@ async def test_a_closed_client_says_so(rc: Any, name: str) -> None:
             pass
 
 
-def test_closing_the_client_closes_its_sessions(cluster: Cluster, name: str, transport: Transport) -> None:
+def test_closing_the_client_closes_its_sessions(cluster: Cluster, name: str) -> None:
     """A client closes its sessions when it is closed, because a shard has only a limited number."""
-    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
+    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     rc.put(name, b"v")
     sessions = rc._driver.core.sessions
     assert sessions is not None
     (session,) = sessions.idle()
     rc.close()
-    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as other:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as other:
         theirs = other._driver.core.sessions
         assert theirs is not None
         assert theirs.take(session.shard) is None
@@ -269,9 +259,9 @@ def test_closing_the_client_closes_its_sessions(cluster: Cluster, name: str, tra
         assert session.id not in [one.id for one in theirs.idle()], "the old session was taken as expired"
 
 
-def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str, transport: Transport) -> None:
+def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str) -> None:
     """When a client is closed, reads in flight fail with the client closed and writes in flight are ambiguous."""
-    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
+    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     started = threading.Barrier(9)
 
     def work(number: int) -> BaseException | None:
@@ -292,11 +282,9 @@ def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str, 
             )
 
 
-async def test_an_async_client_closed_under_its_calls_ends_them(
-    cluster: Cluster, name: str, transport: Transport
-) -> None:
+async def test_an_async_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str) -> None:
     """Closing an async client ends its calls with errors, and cancels none of the callers' tasks."""
-    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
+    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS)
 
     async def work(number: int) -> None:
         with pytest.raises(ClientClosed if number % 2 else (ClientClosed, AmbiguousResult)):
@@ -311,24 +299,24 @@ async def test_an_async_client_closed_under_its_calls_ends_them(
         await rc.close()
 
 
-def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, transport: Transport) -> None:
+def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str) -> None:
     """At its deadline a read fails definitely, and a write is ambiguous unless it was never sent."""
-    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         rc.put(name, b"v")
         with pytest.raises(DeadlineExceeded):
-            for _ in range(1_000):  # grpcio's deadlines come with its timers: a response may be faster than those
+            for _ in range(1_000):  # a response may be faster than the check of the deadline
                 rc.get(name, timeout=1e-9)
         with pytest.raises((AmbiguousResult, DeadlineExceeded)):
             for _ in range(1_000):
                 rc.put(name, b"w", timeout=1e-9)
-    with Client("127.0.0.1:1", timeout=0.3, transport=transport) as nobody:
+    with Client("127.0.0.1:1", timeout=0.3) as nobody:
         for call in (lambda: nobody.put("k", b"v"), lambda: nobody.get("k"), nobody.ping):
             # On a busy machine even the first attempt may not be refused in time.
             with pytest.raises(DeadlineExceeded, match=r"(cannot connect|no connection in time): 127\.0\.0\.1:1"):
                 call()
 
 
-def test_an_async_client_serves_one_loop_after_another(cluster: Cluster, name: str, transport: Transport) -> None:
+def test_an_async_client_serves_one_loop_after_another(cluster: Cluster, name: str) -> None:
     """One async client works in a program that calls `asyncio.run` more than once."""
-    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
+    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     assert [1, 2] == [asyncio.run(rc.incr(name)) for _ in range(2)]

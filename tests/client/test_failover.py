@@ -14,7 +14,6 @@ import pytest
 
 from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client
-from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import RaftCacheError, Unavailable
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, Node, wait_until
@@ -48,8 +47,7 @@ class Tally:
 class Storm:
     """Four kinds of clients that increment keys of one shard, while its leader is killed."""
 
-    def __init__(self, cluster: Cluster, transport: Transport) -> None:
-        self.transport = transport
+    def __init__(self, cluster: Cluster) -> None:
         tag = uuid.uuid4().hex[:12]
         self.cluster = cluster
         self.threads, self.tasks, self.without_sessions, self.pipeline = (
@@ -99,7 +97,7 @@ class Storm:
         return len(self._looks) >= 10 and 0 < min(self._looks[-10:]) == max(self._looks[-10:])
 
     def client(self, endpoints: str, **options: Any) -> Client:
-        return Client(endpoints, timeout=TIMEOUT_SECONDS, transport=self.transport, **options)
+        return Client(endpoints, timeout=TIMEOUT_SECONDS, **options)
 
     def leader(self) -> Node:
         with self.client(self.cluster.endpoints) as rc:
@@ -143,7 +141,7 @@ class Storm:
                     await rc.incr(key)
                     self.tasks.add()
 
-        rc = AsyncClient(self.cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=self.transport)
+        rc = AsyncClient(self.cluster.endpoints, timeout=TIMEOUT_SECONDS)
         async with rc, asyncio.TaskGroup() as group:
             for number in range(WORKERS):
                 group.create_task(work(rc, batches=number % 3 == 0), name=f"worker-{number}")
@@ -171,13 +169,10 @@ class Storm:
                 assert error.definite, error
 
 
-@pytest.fixture(
-    scope="module",
-    params=[pytest.param(each, marks=[pytest.mark.slow] if each == "grpcio" else []) for each in TRANSPORTS],
-)
-def storm(request: pytest.FixtureRequest, cluster: Cluster) -> Storm:
-    """After the storm: the leader was killed under load, and is back. By each transport."""
-    found = Storm(cluster, request.param)
+@pytest.fixture(scope="module")
+def storm(cluster: Cluster) -> Storm:
+    """After the storm: the leader was killed under load, and is back."""
+    found = Storm(cluster)
     try:
         found.run()
     finally:
@@ -223,13 +218,12 @@ def name() -> str:
 
 
 @pytest.mark.slow
-def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -> None:
+def test_a_program_may_fork(cluster: Cluster, name: str) -> None:
     """Both clients work in children and grandchildren of a process that used them before it forked."""
-    program = [sys.executable, "-m", "tests.framework.client.fork_main", cluster.endpoints, name, transport]
+    program = [sys.executable, "-m", "tests.framework.client.fork_main", cluster.endpoints, name]
     run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=TIMEOUT_SECONDS)
     assert 0 == run.returncode, run.stdout + run.stderr
-    counted = ["5", "10", "15", "20", "21", "22", "27", "28", "29"]
-    assert (counted if transport == "grpcio" else [*counted, "30", "31"]) == run.stdout.split()
+    assert ["5", "10", "15", "20", "21", "22", "27", "28", "29", "30", "31"] == run.stdout.split()
 
 
 @pytest.mark.slow

@@ -181,29 +181,26 @@ def test_invalid_settings_are_refused_at_once(options: dict[str, Any]) -> None:
 
 
 def test_a_client_can_be_made_from_the_environment() -> None:
-    """Endpoints, timeout, transport and TLS can come from environment variables."""
+    """Endpoints, timeout and TLS can come from environment variables."""
     environ = {
         "RAFTCACHE_ENDPOINTS": "a:1,b:2",
         "RAFTCACHE_TIMEOUT": "1500ms",
-        "RAFTCACHE_TRANSPORT": "grpcio",
         "RAFTCACHE_CA": "ca.pem",
         "RAFTCACHE_CERT": "me.pem",
         "RAFTCACHE_KEY": "me.key",
     }
     for cls in (Client, AsyncClient):
         options = cls.from_env(environ)._options
-        assert (("a:1", "b:2"), 1.5, "grpcio", Tls("ca.pem", "me.pem", "me.key")) == (
+        assert (("a:1", "b:2"), 1.5, Tls("ca.pem", "me.pem", "me.key")) == (
             options.endpoints,
             options.timeout,
-            options.transport,
             options.tls,
         )
     bare = Client.from_env({"RAFTCACHE_ENDPOINTS": "a"})._options
-    assert (None, "http2") == (bare.tls, bare.transport)
+    assert bare.tls is None
     for broken in (
         {},
         {"RAFTCACHE_ENDPOINTS": "a", "RAFTCACHE_TIMEOUT": "soon"},
-        {"RAFTCACHE_ENDPOINTS": "a", "RAFTCACHE_TRANSPORT": "pigeons"},
         environ | {"RAFTCACHE_KEY": ""},
     ):
         with pytest.raises(ConfigError):

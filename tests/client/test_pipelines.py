@@ -9,7 +9,6 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed
-from raftcache.client.model.options import Transport
 from raftcache.errors import RaftCacheError, Unavailable
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
@@ -41,11 +40,9 @@ def test_operations_on_a_key_take_effect_in_order(client: Client, name: str) -> 
 
 
 @pytest.mark.slow
-async def test_operations_on_a_key_take_effect_in_order_with_asyncio(
-    cluster: Cluster, name: str, transport: Transport
-) -> None:
+async def test_operations_on_a_key_take_effect_in_order_with_asyncio(cluster: Cluster, name: str) -> None:
     """Operations on one key take effect in order in an asyncio pipeline."""
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         async with rc.pipeline(window=200) as pipeline:
             futures = [await pipeline.incr(f"{name}{number % 20}") for number in range(2_000)]
             read = await pipeline.get(f"{name}7")
@@ -78,12 +75,10 @@ def test_every_operation_has_its_own_outcome(client: Client, name: str) -> None:
         client.pipeline().get(key)
 
 
-async def test_every_operation_has_its_own_outcome_with_asyncio(
-    cluster: Cluster, name: str, transport: Transport
-) -> None:
+async def test_every_operation_has_its_own_outcome_with_asyncio(cluster: Cluster, name: str) -> None:
     """Each operation of an asyncio pipeline has its own result or error."""
     key = f"{{{name}}}"
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         async with rc.pipeline() as pipeline:
             put = await pipeline.put(key, b"1")
             refused = await pipeline.put(key, b"2", if_absent=True)
@@ -120,11 +115,9 @@ def test_an_exception_leaves_without_waiting(client: Client, name: str) -> None:
         assert isinstance(future.exception(TIMEOUT_SECONDS), AmbiguousResult | Unavailable | None)
 
 
-async def test_an_exception_leaves_without_waiting_with_asyncio(
-    cluster: Cluster, name: str, transport: Transport
-) -> None:
+async def test_an_exception_leaves_without_waiting_with_asyncio(cluster: Cluster, name: str) -> None:
     """An exception in an asyncio pipeline's block propagates at once and is not wrapped in an exception group."""
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         with pytest.raises(ZeroDivisionError):
             async with rc.pipeline() as pipeline:
                 futures = [await pipeline.incr(name) for _ in range(50)]
@@ -133,11 +126,9 @@ async def test_an_exception_leaves_without_waiting_with_asyncio(
             assert isinstance(future.exception(), AmbiguousResult | Unavailable | None)
 
 
-def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(
-    cluster: Cluster, name: str, transport: Transport
-) -> None:
+def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(cluster: Cluster, name: str) -> None:
     """Closing the client aborts the stream, so writes in flight end as ambiguous."""
-    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
+    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     with rc.pipeline() as pipeline:
         futures = [pipeline.incr(name) for _ in range(500)]
         rc.close()
@@ -148,7 +139,7 @@ def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(
                 pipeline.incr(name)
 
 
-async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, transport: Transport) -> None:
+async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str) -> None:
     """Cancelling the block of a pipeline leaves no task behind."""
 
     async def work(rc: AsyncClient, begun: asyncio.Event) -> None:
@@ -157,7 +148,7 @@ async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, t
             begun.set()
             await asyncio.Event().wait()
 
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         begun = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             task = group.create_task(work(rc, begun), name="work")
@@ -169,10 +160,10 @@ async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, t
 
 @pytest.mark.slow
 async def test_requests_for_another_cluster_are_refused(
-    cluster: Cluster, name: str, transport: Transport, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Single requests and pipelines carry the cluster id, with both clients and both transports."""
-    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    """Single requests and pipelines carry the cluster id, with both clients."""
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         rc.put(name, b"before")
         routes = rc._current_driver().core.routes
         own, routes.cluster = routes.cluster, "8"
@@ -188,7 +179,7 @@ async def test_requests_for_another_cluster_are_refused(
         )
         with rc.pipeline() as pipeline:
             pipeline.get(name).result()
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc_of_loop:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc_of_loop:
         found_of_loop = rc_of_loop._current_driver().transport
         open_async = found_of_loop.open_stream
         monkeypatch.setattr(

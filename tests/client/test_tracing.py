@@ -14,7 +14,6 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from raftcache import ops
 from raftcache.client import AsyncClient, Client, ConditionFailed
 from raftcache.client.flows.tracing import ClientTracer, current_traceparent
-from raftcache.client.model.options import Transport
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 from tests.framework.gateway.grpc_server import serving
@@ -36,11 +35,11 @@ def node() -> MemoryNode:
 
 
 @pytest.fixture
-async def options(node: MemoryNode, transport: Transport) -> AsyncIterator[dict[str, Any]]:
+async def options(node: MemoryNode) -> AsyncIterator[dict[str, Any]]:
     """The arguments of a client of `node`, which is served during the test."""
     bench = await serving("http2", node=node, gateway=replace(node.gateway(), tracing=True))
     endpoint = f"127.0.0.1:{bench.port}"
-    yield {"endpoints": endpoint, "timeout": 60, "sessions": False, "routing": "gateway", "transport": transport}
+    yield {"endpoints": endpoint, "timeout": 60, "sessions": False, "routing": "gateway"}
     await bench.stop()
 
 

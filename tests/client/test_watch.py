@@ -1,7 +1,6 @@
 """`watch` of both clients against a real cluster."""
 
 import asyncio
-import queue
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -10,8 +9,6 @@ from typing import Any
 import pytest
 
 from raftcache import AsyncClient, Client, ClientClosed, InvalidRequest, ops
-from raftcache.client.model.options import Transport
-from raftcache.client.transport.http2.blocking_transport import BlockingStream
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, wait_until
 
@@ -36,9 +33,6 @@ def test_events_tell_what_happened(client: Client, name: str) -> None:
 def test_progress_marks_do_not_queue_before_events(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Progress marks do not pile up before events when a program polls less often than they arrive."""
     monkeypatch.setattr("raftcache.client.watch.PROGRESS_MS", 1)
-    monkeypatch.setattr(
-        "raftcache.client.transport.grpcio_transport.SimpleQueue", queue.Queue
-    )  # which can be looked into
     with client.watch(name) as watch:
         position = watch.position
         assert watch.get(timeout=0) is None
@@ -46,22 +40,14 @@ def test_progress_marks_do_not_queue_before_events(client: Client, name: str, mo
         wait_until(lambda: watch.get(timeout=0) is None and watch.position != position, "a progress mark")
         client.put(name, b"1")
         stream: Any = watch._stream._stream._stream
-        wait_until(lambda: any(name.encode() in message for message in unread(stream)), "the event")
+        wait_until(lambda: any(name.encode() in message for message in list(stream._messages)), "the event")
         assert b"1" == watch.get(timeout=0).value
 
 
-def unread(stream: Any) -> list[bytes]:
-    """The messages that have arrived on a stream of either transport and were not read yet."""
-    if isinstance(stream, BlockingStream):
-        return list(stream._messages)
-    with stream._responses.mutex:
-        return list(stream._responses.queue)
-
-
-async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transport: Transport, name: str) -> None:
+async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, name: str) -> None:
     """Cancelling a wait for the next event, as a timeout does, loses no event."""
     keys = {f"{name}{number}".encode() for number in range(10)}
-    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         async with rc.watch(prefix=name) as watch, asyncio.TaskGroup() as tasks:
             for key in keys:
                 tasks.create_task(rc.put(key, b""))

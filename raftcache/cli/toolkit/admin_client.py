@@ -29,7 +29,6 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.ops import UnaryMethod
 from raftcache.client.model.options import ClientOptions
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 
@@ -63,6 +62,9 @@ class AdminClient:
     """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
+        # Imported late, so that the commands of a module that make no admin call do not pay for grpcio.
+        from raftcache.client.transport.grpcio_transport import GrpcioTransport
+
         require_cluster(target)
         self._target = target
         self._endpoints = list(target.endpoints)
@@ -79,7 +81,7 @@ class AdminClient:
             allow_plaintext=target.allow_plaintext,
         )
         self._authorization = AuthorizationHeader(target.credentials, self._clock)
-        self._transport = BlockingTransport(options)
+        self._transport = GrpcioTransport(options)
 
     def __enter__(self) -> AdminClient:
         return self

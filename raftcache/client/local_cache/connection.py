@@ -22,9 +22,8 @@ from raftcache.client.transport.http2.blocking_connection import (
     open_connection,
     poll_sockets,
 )
-from raftcache.client.transport.http2.reconnect import CONNECT_SECONDS
 from raftcache.client.transport.http2.stream_state import StreamState
-from raftcache.clock import NS_PER_SECOND
+from raftcache.client.transport.http2.tls import ReloadableTls
 from raftcache.errors import ConfigError, Overloaded, PermissionDenied, Unauthenticated
 from raftcache.v1.cache_pb2 import CacheResponse
 
@@ -138,7 +137,8 @@ class CacheConnection:
         """
         core = self._core
         stream = _PolledStream(self._endpoint, f"{SERVICE}/Cache", core.routes.cluster, core.authorization.current())
-        connection = self._dial()
+        tls = None if core.options.tls is None else ReloadableTls(core.options.tls)
+        connection = open_connection(self._endpoint, tls, core.clock, failed_before=self._failures)
         try:
             connection.open(stream)
             with self._lock:
@@ -155,18 +155,6 @@ class CacheConnection:
         if not had_responses:
             self._back_off(_REASONS.get(stream.failure.reason, "unreachable"))
         return had_responses
-
-    def _dial(self) -> BlockingConnection:
-        """Returns a new HTTP/2 connection to the node. Raises: `OSError`, `ConfigError`."""
-        clock, files, tls = self._core.clock, self._core.options.tls, None
-        if files is not None:
-            from raftcache.client.transport.http2.tls import client_context
-
-            tls = client_context(files)
-        deadline_ns = clock.monotonic_ns() + int(CONNECT_SECONDS * NS_PER_SECOND)
-        return open_connection(
-            self._endpoint, tls, clock, lambda _: None, deadline_ns=deadline_ns, failed_before=self._failures
-        )
 
     def _exchange(self, connection: BlockingConnection, stream: _PolledStream, woken: socket.socket) -> bool:
         """Sends and receives the messages of `stream` until it ends, and returns whether the node has sent any. It ends

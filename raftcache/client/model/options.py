@@ -1,7 +1,7 @@
 """The parameters of a client: where the cluster is, and how the client behaves. They are checked when the client is
 created.
 
-`from_env` reads these environment variables: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (`5s`), RAFTCACHE_TRANSPORT,
+`from_env` reads these environment variables: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (`5s`),
 RAFTCACHE_NAMESPACE, RAFTCACHE_CACHE_PREFIX, and RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
 The constructor too reads RAFTCACHE_ALLOW_PLAINTEXT and the variables of `credentials`, unless it gets a secret.
 """
@@ -17,7 +17,7 @@ from raftcache.client.model.credentials import Credentials, Secret, credentials_
 from raftcache.client.model.url import SCHEME, ClientUrl, is_url, parse_flag, parse_url
 from raftcache.errors import ConfigError, InvalidRequest
 from raftcache.net.addresses import is_loopback
-from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD, TRACEPARENT_FIELD
+from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD
 
 Routing = Literal["direct", "gateway"]
 """How a client chooses the node for a request. `direct` sends it to the leader of its shard, or to any node if the
@@ -29,12 +29,6 @@ Consistency = Literal["linearizable", "stale"]
 """The consistency of a read. A `linearizable` read sees every write that was acknowledged before it. Any replica may
 serve a `stale` read from its own data; `Entry.age` says how old that may be.
 """
-
-Transport = Literal["http2", "grpcio"]
-"""The library that carries a client's calls: `http2` is this project's own gRPC over HTTP/2 in Python, and `grpcio` is
-gRPC's library.
-"""
-TRANSPORTS: tuple[Transport, ...] = ("http2", "grpcio")
 
 DEFAULT_PORT = 7400
 DEFAULT_TIMEOUT_SECONDS = 5.0
@@ -68,9 +62,7 @@ class Tls:
     """The TLS settings of a client, as paths of PEM files. The files are read when the first connection is made."""
 
     ca: str | None = None
-    """The certificate of the authority that signed the nodes' certificates. None means the system's authorities, or
-    with grpcio its own list.
-    """
+    """The certificate of the authority that signed the nodes' certificates. None means the system's authorities."""
     cert: str | None = None
     """The client's certificate, if the cluster asks for one (mutual TLS)."""
     key: str | None = None
@@ -118,7 +110,6 @@ class ClientOptions:
     sessions: bool = True
     """Whether writes are exactly-once: retried until the deadline, and applied at most once."""
     tls: Tls | None = None
-    transport: Transport = "http2"
     namespace: str = ""
     """The namespace of all keys that the client uses. Empty means the default namespace."""
     credentials: Credentials = field(default_factory=Credentials)
@@ -138,8 +129,6 @@ class ClientOptions:
         """Raises `ConfigError` if a setting is invalid, or if a secret would cross the network unencrypted."""
         if str(self.namespace) != self.namespace or not self.namespace.isascii():
             raise ConfigError(f"namespace must be a name such as 'sessions', not {self.namespace!r}")
-        if self.transport not in TRANSPORTS:
-            raise ConfigError(f"transport must be {' or '.join(TRANSPORTS)}, not {self.transport!r}")
         if self.routing not in get_args(Routing):
             raise ConfigError(f"routing must be {' or '.join(get_args(Routing))}, not {self.routing!r}")
         check_consistency(self.consistency)
@@ -172,14 +161,13 @@ class ClientOptions:
         return self.timeout if timeout is None else check_seconds("timeout", timeout)
 
 
-def request_metadata(cluster: str, authorization: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
-    """Returns the gRPC metadata of a request: the cluster id, the credentials and the trace context unless they are
-    empty, and the maximum response size.
+def request_metadata(cluster: str, authorization: str) -> tuple[tuple[str, str], ...]:
+    """Returns the gRPC metadata of a request: the cluster id and the credentials unless they are empty, and the
+    maximum response size.
     """
     meant = ((CLUSTER_FIELD.decode(), cluster),) if cluster else ()
     signed_in = (("authorization", authorization),) if authorization else ()
-    traced = ((TRACEPARENT_FIELD.decode(), traceparent),) if traceparent else ()
-    return (*meant, *signed_in, *traced, (REPLY_BYTES_FIELD.decode(), str(RESPONSE_BYTES_MAX)))
+    return (*meant, *signed_in, (REPLY_BYTES_FIELD.decode(), str(RESPONSE_BYTES_MAX)))
 
 
 @lru_cache(maxsize=256)
@@ -273,7 +261,6 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
         "endpoints": addresses,
         "timeout": timeout,
         "tls": Tls(ca, cert, key) if ca or cert or key else tls_of(url),
-        "transport": environ.get("RAFTCACHE_TRANSPORT") or "http2",
         "namespace": environ.get("RAFTCACHE_NAMESPACE") or url.namespace,
         "cache_prefix": environ.get("RAFTCACHE_CACHE_PREFIX") or url.cache_prefix,
         "allow_plaintext": url.allow_plaintext or environment_allows_plaintext(environ),
@@ -318,7 +305,6 @@ class ConfiguredClient:
         consistency: Consistency = "linearizable",
         sessions: bool = True,
         tls: Tls | None = None,
-        transport: Transport = "http2",
         user: str | None = None,
         password: Secret | None = None,
         token: Secret | None = None,
@@ -357,7 +343,6 @@ class ConfiguredClient:
             consistency=consistency,
             sessions=sessions,
             tls=tls_of(url) if tls is None else tls,
-            transport=transport,
             credentials=credentials,
             allow_plaintext=allow_plaintext,
             cache_prefix=cache_prefix or url.cache_prefix,
@@ -371,7 +356,7 @@ class ConfiguredClient:
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None, *, cache: Cache | None = None) -> Self:
         """Creates a client from the environment variables RAFTCACHE_ENDPOINTS, which may be a URL, and _TIMEOUT,
-        _TRANSPORT, _NAMESPACE, _CACHE_PREFIX, _CA, _CERT, _KEY, _USER, _PASSWORD, _PASSWORD_FILE, _TOKEN, _TOKEN_FILE
+        _NAMESPACE, _CACHE_PREFIX, _CA, _CERT, _KEY, _USER, _PASSWORD, _PASSWORD_FILE, _TOKEN, _TOKEN_FILE
         and _ALLOW_PLAINTEXT. `cache` is passed to the constructor. Raises: `ConfigError`.
         """
         return cls(**from_environment(os.environ if environ is None else environ), cache=cache)

@@ -2,14 +2,17 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from typing import Any
+from typing import Any, Generic
 
+from google.protobuf.message import DecodeError
+
+from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
-from raftcache.client.transport.channels import AsyncChannels, AsyncMessageStream
 from raftcache.client.transport.http2.asyncio_channel import Http2Channels
+from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
 from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response
 
 
@@ -31,17 +34,48 @@ class TaskCall(PendingCall):
             self.future.set_result(outcome)
 
 
+class AsyncMessageStream(Generic[Request, Response]):
+    """A bidirectional stream of protobuf messages for asyncio, which it encodes and parses on top of an
+    `Http2ByteStream`.
+    """
+
+    def __init__(self, stream: Http2ByteStream, method: StreamMethod[Request, Response]) -> None:
+        self._stream = stream
+        self._method = method
+        self.end = stream.end
+        self.cancel = stream.cancel
+
+    @property
+    def failure(self) -> CallFailure | None:
+        """Why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
+        return self._stream.failure
+
+    async def write(self, request: Request) -> bool:
+        """Sends a request, and waits until the next may be sent. Returns False if the stream has ended."""
+        return await self._stream.write(request.SerializeToString())
+
+    async def read(self) -> Response | None:
+        """Waits for the next response and returns it, or None if the stream has ended. A malformed response cancels the
+        stream.
+        """
+        data = await self._stream.read()
+        if data is not None:
+            try:
+                return self._method.parse(data)
+            except DecodeError:
+                self._stream.cancel(f"a response is not a valid message of {self._method.path}")
+        return None
+
+
 class AsyncTransport:
     """Sends the gRPC calls and streams of an `AsyncClient` on one event loop. It creates its connections at the first
     call.
     """
 
-    channels_class: type[AsyncChannels] = Http2Channels
-
     def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop) -> None:
         self._tls = options.tls
         self._loop = loop
-        self._channels: AsyncChannels | None = None
+        self._channels: Http2Channels | None = None
         self._guard: AsyncGenerator[None, None] | None = None
         self._closed = False
 
@@ -80,7 +114,7 @@ class AsyncTransport:
         channels = self._channels or await self._open_channels()
         return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster, authorization), method)
 
-    async def channels(self) -> AsyncChannels:
+    async def channels(self) -> Http2Channels:
         """Returns the transport's connections to the nodes, and creates them on first use. Raises: `ConfigError`,
         `ClientClosed`.
         """
@@ -93,19 +127,19 @@ class AsyncTransport:
         if guard is not None:
             await guard.aclose()
 
-    async def _open_channels(self) -> AsyncChannels:
+    async def _open_channels(self) -> Http2Channels:
         """Creates and returns the object that holds the connections, and arranges for it to be closed when the event
         loop ends. Raises: `ConfigError`, `ClientClosed`.
         """
         if self._closed:
             raise ClientClosed("the client is closed")
-        channels = self._channels = self.channels_class(self._tls, self._loop)
+        channels = self._channels = Http2Channels(self._tls, self._loop)
         self._guard = _close_on_shutdown(channels)
         await anext(self._guard)
         return channels
 
 
-async def _close_on_shutdown(channels: AsyncChannels) -> AsyncGenerator[None, None]:
+async def _close_on_shutdown(channels: Http2Channels) -> AsyncGenerator[None, None]:
     """An async generator that closes `channels` when it is finalized, for a client that nobody closes.
 
     An event loop finalizes its generators when it shuts down, as in `asyncio.run`, and when nothing refers to them any

@@ -19,7 +19,7 @@ class RedisPort(BaseRequestHandler):
         self.request.recv(4096)
 
 
-@pytest.mark.parametrize("command", ["get k", "put k v"])
+@pytest.mark.parametrize("command", ["get k", "put k v", "status"])
 def test_a_redis_port_is_named_without_retries(run: Run, command: str) -> None:
     """The command does not wait for its timeout, and a write is known to have had no effect."""
     with TCPServer(("127.0.0.1", 0), RedisPort) as server:

@@ -13,7 +13,7 @@ from raftcache import errors
 from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.model.errors import ConditionFailed
 from raftcache.client.model.results import Entry
-from raftcache.client.transport.grpcio_pool import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_from_call
+from raftcache.client.transport.grpcio_transport import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_from_call
 from raftcache.errors import (
     BatchTooLarge,
     Corruption,

@@ -1,4 +1,4 @@
-"""Both clients, by either transport, when connections or nodes fall silent, and when a leader is merely slow."""
+"""Both clients, when connections or nodes fall silent, and when a leader is merely slow."""
 
 import asyncio
 import inspect
@@ -15,8 +15,6 @@ import pytest
 from raftcache import AsyncClient, Client, RaftCacheError, ops
 from raftcache.client import async_driver
 from raftcache.client.flows import leader_check
-from raftcache.client.model.options import TRANSPORTS
-from raftcache.client.transport import grpcio_transport
 from raftcache.client.transport.http2 import blocking_transport
 from raftcache.net.http2.errors import REFUSED_STREAM
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
@@ -26,7 +24,7 @@ from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.network.raw_http2_node import Peer, until, wire_node
 from tests.framework.processes.cluster import Cluster
 
-KINDS = [(kind, transport) for kind in (Client, AsyncClient) for transport in TRANSPORTS]
+KINDS = (Client, AsyncClient)
 SHORT_SECONDS = 0.5
 FAILURES_MAX = 6
 """Calls with the short timeout that may fail in a row: three seconds of them."""
@@ -54,11 +52,11 @@ async def entered(context: Any) -> AsyncIterator[Any]:
 
 
 async def with_each_client(scenario: Callable[[Callable[..., Any]], Awaitable[None]]) -> None:
-    """Runs a scenario with all four kinds of clients side by side, because each spends seconds waiting."""
+    """Runs a scenario with both clients side by side, because each spends seconds waiting."""
     async with asyncio.TaskGroup() as group:
-        for kind, transport in KINDS:
-            make = partial(kind, transport=transport, timeout=TIMEOUT_SECONDS)
-            group.create_task(scenario(make), name=f"{kind.__name__} {transport}")  # type: ignore[arg-type]
+        for kind in KINDS:
+            make = partial(kind, timeout=TIMEOUT_SECONDS)
+            group.create_task(scenario(make), name=kind.__name__)  # type: ignore[arg-type]
 
 
 async def failures_before_success(attempt: Callable[[], Awaitable[object]]) -> int:
@@ -218,7 +216,7 @@ class SlowLeader:
 def _quick_rechecks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.client.flows.retry.ATTEMPT_SECONDS_MAX", 0.3)
     monkeypatch.setattr(leader_check, "RECHECK_EVERY_SECONDS", 0.0)
-    for module in (async_driver, blocking_transport, grpcio_transport):
+    for module in (async_driver, blocking_transport):
         monkeypatch.setattr(module, "RECHECK_AFTER_SECONDS", 0.1)
         monkeypatch.setattr(module, "RECHECK_EVERY_SECONDS", 0.1)
 

@@ -11,8 +11,7 @@ import pytest
 
 from raftcache.client import AsyncClient, Client, Tls
 from raftcache.client.model.errors import DeadlineExceeded
-from raftcache.client.model.options import TRANSPORTS, Transport
-from raftcache.client.transport.http2.tls import ReloadableTls, client_context, describe_connection_error
+from raftcache.client.transport.http2.tls import ReloadableTls, describe_connection_error
 from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.v1 import shard_map_pb2
 from tests.framework.client.scripted_driver import table
@@ -56,30 +55,25 @@ def endpoint(tls: Tls, tmp_path: Path) -> Iterator[str]:
         server.stop(None).wait()
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_both_clients_use_mutual_tls(endpoint: str, tls: Tls, transport: Transport) -> None:
+async def test_both_clients_use_mutual_tls(endpoint: str, tls: Tls) -> None:
     """Both clients verify the node and present their own certificate."""
-    with Client(endpoint, tls=tls, timeout=30, transport=transport) as rc:
+    with Client(endpoint, tls=tls, timeout=30) as rc:
         assert 7 == rc.ping().cluster
-    async with AsyncClient(endpoint, tls=tls, timeout=30, transport=transport) as rc_of_loop:
+    async with AsyncClient(endpoint, tls=tls, timeout=30) as rc_of_loop:
         assert 7 == (await rc_of_loop.ping()).cluster
 
 
-def test_an_untrusted_node_gets_no_request(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
+def test_an_untrusted_node_gets_no_request(endpoint: str, tls: Tls, tmp_path: Path) -> None:
     """No request arrives if the node has another authority, or the client has no certificate or no TLS."""
 
     def complaint(wrong: Tls | None, seconds: float) -> str:
-        with Client(endpoint, tls=wrong, timeout=seconds, transport=transport) as rc:
+        with Client(endpoint, tls=wrong, timeout=seconds) as rc:
             with pytest.raises((DeadlineExceeded, Unauthenticated)) as raised:
                 rc.ping()
         return raised.value.message
 
     for wrong in (replace(tls, ca=str(tmp_path / "other-ca.pem")), Tls(tls.ca), None):
-        told = (
-            "does not trust the node's certificate"
-            if wrong and wrong.cert and transport == "http2"
-            else "cannot connect"
-        )
+        told = "does not trust the node's certificate" if wrong and wrong.cert else "cannot connect"
         # On a busy machine the time may be over before the handshake is.
         assert any(told in complaint(wrong, seconds) for seconds in (0.5, 5, 50))
 
@@ -123,7 +117,7 @@ def test_a_refusal_says_whose_certificate_it_was(reason: str | None, told: str) 
 
 
 @pytest.mark.slow
-async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
+async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Path) -> None:
     """A new connection uses the certificate files as they are now, since programs outlive their certificates."""
     stranger = Authority().issue("client")
 
@@ -135,8 +129,8 @@ async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Pat
             (tmp_path / "new").replace(tmp_path / name)
         return old
 
-    with Client(endpoint, tls=tls, timeout=30, transport=transport) as rc:
-        async with AsyncClient(endpoint, tls=tls, timeout=30, transport=transport) as rc_of_loop:
+    with Client(endpoint, tls=tls, timeout=30) as rc:
+        async with AsyncClient(endpoint, tls=tls, timeout=30) as rc_of_loop:
             valid = exchange(stranger.chain, stranger.key)
             # Which of the two depends on whether the node's gRPC library says why it closes the connection.
             with pytest.raises((DeadlineExceeded, Unauthenticated)):
@@ -150,7 +144,7 @@ async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Pat
 
 def test_files_that_are_being_replaced_are_not_read_yet(tls: Tls) -> None:
     """The old key pair stays in use until both the new certificate and the new key are in place."""
-    files = ReloadableTls(tls, client_context)
+    files = ReloadableTls(tls)
     old, renewed = files.current, Authority().issue("client")
     assert not files.reload()
     Path(str(tls.cert)).write_bytes(renewed.chain)
@@ -162,16 +156,16 @@ def test_files_that_are_being_replaced_are_not_read_yet(tls: Tls) -> None:
     assert not files.reload()
 
 
-def test_files_that_cannot_be_read_are_named(endpoint: str, tls: Tls, transport: Transport) -> None:
+def test_files_that_cannot_be_read_are_named(endpoint: str, tls: Tls) -> None:
     """An unreadable file is named at the first call, and half a key pair is refused at once."""
-    with Client(endpoint, tls=replace(tls, ca="/nowhere/ca.pem"), transport=transport) as rc:
+    with Client(endpoint, tls=replace(tls, ca="/nowhere/ca.pem")) as rc:
         with pytest.raises(ConfigError, match=r"/nowhere/ca\.pem"):
             rc.ping()
     with pytest.raises(ConfigError, match="key"):
         Tls(cert="me.pem")
 
 
-def test_files_with_wrong_content_are_named_before_connecting(tls: Tls, tmp_path: Path, transport: Transport) -> None:
+def test_files_with_wrong_content_are_named_before_connecting(tls: Tls, tmp_path: Path) -> None:
     """Files with the wrong content are refused up front, or gRPC would fail each connection until the deadline."""
     (tmp_path / "note.txt").write_text("no certificate")
     note = str(tmp_path / "note.txt")
@@ -183,6 +177,6 @@ def test_files_with_wrong_content_are_named_before_connecting(tls: Tls, tmp_path
             r"client\.pem' and '.*node\.key' are not a certificate and its own key",
         ),
     ):
-        with Client("127.0.0.1:1", tls=wrong, transport=transport) as rc:
+        with Client("127.0.0.1:1", tls=wrong) as rc:
             with pytest.raises(ConfigError, match=named):
                 rc.ping()

@@ -29,9 +29,7 @@ from raftcache.client.model.errors import AmbiguousResult
 from raftcache.client.model.ops import PIPELINE
 from raftcache.client.model.options import ClientOptions
 from raftcache.client.pipelines import AsyncPipeline
-from raftcache.client.transport.async_transport import AsyncTransport, TaskCall
-from raftcache.client.transport.channels import AsyncMessageStream
-from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
+from raftcache.client.transport.async_transport import AsyncMessageStream, AsyncTransport, TaskCall
 from raftcache.client.transport.http2 import connection_state, deadlines, exchange, reconnect
 from raftcache.client.transport.http2.asyncio_channel import CONNECTIONS_MAX
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
@@ -138,20 +136,9 @@ INTERNAL_ERROR = 2
 """Of HTTP/2."""
 
 
-async def test_grpc_library_asks_the_node_and_not_the_web_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The grpcio transport ignores `http_proxy`, which the library would obey even for 127.0.0.1."""
-    for name in ("http_proxy", "https_proxy", "grpc_proxy"):
-        monkeypatch.setenv(name, "http://127.0.0.1:9")
-    for name in ("no_proxy", "NO_PROXY", "no_grpc_proxy"):
-        monkeypatch.delenv(name, raising=False)
-    async with wire_node() as node, transport(GrpcioAsyncTransport) as library:
-        assert OK_BODY == await library.call(call(node.endpoint))
-
-
-@pytest.mark.parametrize("kind", [AsyncTransport, GrpcioAsyncTransport])
-async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTransport]) -> None:
-    """Unary calls and streams carry the cluster id and the credentials, with both transports."""
-    async with wire_node() as node, transport(kind) as found:
+async def test_every_request_says_which_cluster_it_means() -> None:
+    """Unary calls and streams carry the cluster id and the credentials."""
+    async with wire_node() as node, transport() as found:
         for cluster, secret in (("", ""), ("7", "Bearer a"), ("7", "Bearer b")):
             request = kv_pb2.GetRequest()
             await found.call(ClientCall(node.endpoint, METHOD, request, TIMEOUT_SECONDS, cluster, authorization=secret))

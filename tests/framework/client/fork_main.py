@@ -1,5 +1,5 @@
-"""A program that uses one global client across forks: `python -m tests.framework.client.fork_main ENDPOINTS KEY
-TRANSPORT`. A test runs it as a child process, because a test's own process must not fork.
+"""A program that uses one global client across forks: `python -m tests.framework.client.fork_main ENDPOINTS KEY`.
+A test runs it as a child process, because a test's own process must not fork.
 
 Each process prints the value that it counted to. If a child hangs or fails, the program exits with an error.
 """
@@ -12,11 +12,11 @@ from collections.abc import Callable
 
 from raftcache import AsyncClient, Client
 
-ENDPOINTS, KEY, TRANSPORT = sys.argv[1:]
+ENDPOINTS, KEY = sys.argv[1:]
 TIMEOUT_SECONDS = 60.0
 
-rc = Client(ENDPOINTS, timeout=TIMEOUT_SECONDS, transport=TRANSPORT)  # type: ignore[arg-type] # the test names it
-async_rc = AsyncClient(ENDPOINTS, timeout=TIMEOUT_SECONDS, transport=TRANSPORT)  # type: ignore[arg-type]
+rc = Client(ENDPOINTS, timeout=TIMEOUT_SECONDS)
+async_rc = AsyncClient(ENDPOINTS, timeout=TIMEOUT_SECONDS)
 
 
 def in_child(work: Callable[[], None]) -> None:
@@ -64,11 +64,9 @@ def main() -> None:
     count(1)
     rc.close()
     in_child(rc.close)
-    # Last: once grpc.aio's own thread runs, gRPC does not survive a fork.
     count_on_a_loop()
-    if TRANSPORT != "grpcio":
-        in_child(count_on_a_loop)
-        count_on_a_loop()
+    in_child(count_on_a_loop)
+    count_on_a_loop()
 
 
 if __name__ == "__main__":

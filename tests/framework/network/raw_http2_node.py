@@ -3,6 +3,7 @@ correct node does.
 """
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -116,11 +117,15 @@ silent = when_complete(lambda peer, stream: None)
 
 @asynccontextmanager
 async def wire_node(
-    on_event: On = answering, *, limits: Http2Limits | None = None, hello: bytes | None = None
+    on_event: On = answering,
+    *,
+    limits: Http2Limits | None = None,
+    hello: bytes | None = None,
+    tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[WireNode]:
     """Runs a `WireNode` on a free loopback port."""
     node = WireNode(on_event, limits or Http2Limits(), hello)
-    server = await asyncio.get_running_loop().create_server(lambda: Peer(node), "127.0.0.1", 0)
+    server = await asyncio.get_running_loop().create_server(lambda: Peer(node), "127.0.0.1", 0, ssl=tls)
     node.endpoint = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     async with server:
         yield node

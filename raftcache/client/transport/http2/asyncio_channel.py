@@ -1,4 +1,4 @@
-"""The asyncio transport of `transport="http2"`. It connects to endpoints, queues calls that have no connection, and
+"""The HTTP/2 channels of `AsyncClient`. A channel connects to an endpoint, queues calls that have no connection, and
 enforces deadlines.
 
     start ─► a connection with a free stream ─► start_call
@@ -16,7 +16,6 @@ Rules of this file:
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -28,7 +27,7 @@ from raftcache.client.transport.http2.asyncio_connection import AsyncioConnectio
 from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
 from raftcache.client.transport.http2.deadlines import DeadlineTimer
 from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.client.transport.http2.tls import ReloadableTls, client_context
+from raftcache.client.transport.http2.tls import ReloadableTls
 from raftcache.clock import Clock, SystemClock
 from raftcache.net.dial import dial
 from raftcache.net.tls_alerts import sending_alert
@@ -52,7 +51,7 @@ class Http2Channel:
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
         deadlines: DeadlineTimer,
-        tls: ReloadableTls[ssl.SSLContext] | None,
+        tls: ReloadableTls | None,
         on_silent: Callable[[], None],
     ) -> None:
         """Creates the set of HTTP/2 connections to the node at `endpoint`, which is empty until a call needs one.
@@ -248,14 +247,12 @@ class Http2Channel:
 
 
 class Http2Channels:
-    """The implementation of `AsyncChannels` over the client's own HTTP/2. It has one `Http2Channel` for each
-    endpoint.
-    """
+    """The connections of one client to all nodes on one event loop, with one `Http2Channel` for each endpoint."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._clock = SystemClock()
-        self._tls = None if tls is None else ReloadableTls(tls, client_context)
+        self._tls = None if tls is None else ReloadableTls(tls)
         self._channels: dict[str, Http2Channel] = {}
         self._deadlines = DeadlineTimer(loop, self._clock)
         self._closed = False

@@ -17,13 +17,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.connection_state import ConnectionState
-from raftcache.client.transport.http2.reconnect import describe_dial_error
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, interleave_families
 
 if TYPE_CHECKING:
     import ssl
+
+    from raftcache.client.transport.http2.tls import ReloadableTls
 
 READ_BYTES: Final = 64 << 10
 """The size of one read from the socket. It is more than a TLS record, so that OpenSSL buffers nothing that `poll`
@@ -161,25 +163,27 @@ def poll_sockets(readable: Sequence[socket.socket], writable: Sequence[socket.so
 
 def open_connection(
     endpoint: str,
-    tls: ssl.SSLContext | None,
+    files: ReloadableTls | None,
     clock: Clock,
-    on_silent: Callable[[BlockingConnection], None],
+    on_silent: Callable[[BlockingConnection], None] = lambda _: None,
     *,
-    deadline_ns: int,
-    failed_before: int,
+    failed_before: int = 0,
 ) -> BlockingConnection:
     """Connects to the node at `endpoint`, and returns an HTTP/2 connection that is ready for calls. `on_silent` is called
     if it later misses a PING. `failed_before` is the number of earlier attempts that have failed.
 
-    Raises: `TimeoutError` at the monotonic time `deadline_ns`; `ConnectionError`. Their messages are for an operator.
+    Raises: `TimeoutError` after `CONNECT_SECONDS`; `ConnectionError`. Their messages are for an operator.
     """
-    seconds_left, connection = _countdown(clock, deadline_ns), None
+    seconds_left, connection, tls = _countdown(clock, reconnect.CONNECT_SECONDS), None, None
     try:
+        if files is not None:
+            files.reload()
+            tls = files.current
         connected = _connected_socket(endpoint, tls, seconds_left, failed_before=failed_before)
         connection = BlockingConnection(endpoint, connected, clock, on_silent, tls=tls is not None)
         _await_settings(connection, seconds_left)
     except (OSError, ValueError, OverflowError) as error:
-        why = describe_dial_error(error, connected=connection is not None)
+        why = reconnect.describe_dial_error(error, connected=connection is not None)
         if connection is not None:
             connection.close(why)
         raise (TimeoutError if isinstance(error, TimeoutError) else ConnectionError)(why) from error
@@ -241,10 +245,9 @@ def _await_settings(connection: BlockingConnection, seconds_left: Callable[[], f
         raise ConnectionError(connection.ended)
 
 
-def _countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
-    """Returns a function that gives the seconds left until the monotonic time `until_ns`, and raises `TimeoutError`
-    after it.
-    """
+def _countdown(clock: Clock, timeout: float) -> Callable[[], float]:
+    """Returns a function that gives what is left of `timeout` seconds from now, and then raises `TimeoutError`."""
+    until_ns = clock.monotonic_ns() + int(timeout * NS_PER_SECOND)
 
     def seconds_left() -> float:
         seconds = (until_ns - clock.monotonic_ns()) / NS_PER_SECOND

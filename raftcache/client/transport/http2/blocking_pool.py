@@ -37,8 +37,6 @@ from raftcache.client.transport.http2.exchange import Exchange
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 
 if TYPE_CHECKING:
-    import ssl
-
     from raftcache.client.transport.http2.tls import ReloadableTls
 
 CHECKED_OUT_MAX: Final = 4
@@ -67,7 +65,7 @@ class PoolContext:
     """
 
     clock: Clock
-    tls: ReloadableTls[ssl.SSLContext] | None
+    tls: ReloadableTls | None
     silence_ns: int = 0
     """The monotonic time at which a connection last missed a PING. Idle connections that have received nothing since
     then are not used again.
@@ -347,19 +345,10 @@ class BlockingPool:
         """Makes one attempt to connect, in a background thread. It adds the connection to the pool or records the
         failure.
         """
-        deadline_ns = began_ns + int(reconnect.CONNECT_SECONDS * NS_PER_SECOND)
-        files, connection, why, timed_out = self._context.tls, None, "", False
+        connection, why, timed_out = None, "", False
         try:
-            if files is not None:
-                files.reload()
-            tls = None if files is None else files.current
             connection = open_connection(
-                self._endpoint,
-                tls,
-                self._clock,
-                self._on_silent,
-                deadline_ns=deadline_ns,
-                failed_before=self._history.failures,
+                self._endpoint, self._context.tls, self._clock, self._on_silent, failed_before=self._history.failures
             )
         except OSError as error:
             why = str(error)

@@ -39,7 +39,7 @@ a frame.
 
 
 class BlockingTransport:
-    """The thread-safe `SyncTransport` that holds one client's HTTP/2 connection pools in one process."""
+    """Sends the calls and streams of one `Client` in one process. It is thread-safe."""
 
     def __init__(self, options: ClientOptions) -> None:
         self._tls = options.tls
@@ -53,7 +53,7 @@ class BlockingTransport:
         """Sends one gRPC request, blocks, and returns the response message or a `CallFailure`.
 
         While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
-        changed.
+        changed. Raises: `ConfigError` if the TLS files cannot be used; `ClientClosed` in a forked child.
         """
         now_ns = self._clock.monotonic_ns()
         pool = self._pool(call.endpoint)
@@ -126,9 +126,9 @@ class BlockingTransport:
         pool = self._pools.get(endpoint)
         if pool is None:
             if self._tls is not None and self._context.tls is None:
-                from raftcache.client.transport.http2.tls import ReloadableTls, client_context
+                from raftcache.client.transport.http2.tls import ReloadableTls
 
-                self._context.tls = ReloadableTls(self._tls, client_context)
+                self._context.tls = ReloadableTls(self._tls)
             pool = self._pools.setdefault(endpoint, BlockingPool(endpoint, self._context))
         return pool
 
@@ -256,7 +256,7 @@ class _BlockingCall(PendingCall):
 
 class BlockingStream(StreamState):
     """A bidirectional gRPC stream of messages as bytes, for threads. It runs on a pooled HTTP/2 connection, which it
-    shares with other calls.
+    shares with other calls. One thread may write, one may read, and any thread may cancel it.
     """
 
     __slots__ = ("_changed", "_clock", "_pool", "_process_id")

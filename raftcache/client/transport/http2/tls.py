@@ -1,36 +1,25 @@
-"""Loads the client's TLS files, which `Tls` names, for both the HTTP/2 and the grpcio transport.
+"""Loads the client's TLS files, which `Tls` names.
 
 The files are read and checked before the first connection is made. Changed files are read again for the next
 connection, because programs outlive their certificates.
 """
 
 import ssl
-from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from raftcache.client.model.options import Tls
 from raftcache.errors import ConfigError
 from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error
 
-T = TypeVar("T")
 
+class ReloadableTls:
+    """Holds the SSL context of a client's certificate files, and rebuilds it when the files change."""
 
-class ReloadableTls(Generic[T]):
-    """Holds a TLS context or credentials that were built from certificate files, and rebuilds them when the files
-    change.
-    """
-
-    def __init__(self, tls: Tls, make: Callable[[Tls], T]) -> None:
-        """Loads the certificate files that `tls` names, by calling `make`, which builds an SSL context or grpcio
-        credentials from them. `make` is called again when the files change.
-
-        Raises: `ConfigError` if the files cannot be used.
-        """
+    def __init__(self, tls: Tls) -> None:
+        """Loads the files. Raises: `ConfigError` if they cannot be used."""
         self._tls = tls
-        self._make = make
         self._loaded_versions = self._file_versions()
-        self.current = make(tls)
+        self.current = client_context(tls)
 
     def reload(self) -> bool:
         """Rebuilds `current` if the certificate files have changed, and returns whether it did.
@@ -41,7 +30,7 @@ class ReloadableTls(Generic[T]):
         if seen == self._loaded_versions:
             return False
         try:
-            self.current = self._make(self._tls)
+            self.current = client_context(self._tls)
         except ConfigError:
             return False
         self._loaded_versions = seen

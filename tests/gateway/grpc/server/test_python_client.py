@@ -1,4 +1,4 @@
-"""The Python client sees the same behaviour from both gRPC servers, over both of its transports."""
+"""The Python client sees the same behaviour from both gRPC servers."""
 
 import asyncio
 
@@ -6,7 +6,6 @@ import pytest
 
 from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ConditionFailed
-from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.gateway.grpc.server import http2_connection
 from tests.framework.gateway.grpc_server import SETTINGS, ServerHarness, serving
@@ -14,21 +13,14 @@ from tests.framework.gateway.grpc_server import SETTINGS, ServerHarness, serving
 TIMEOUT_SECONDS = 60.0
 
 
-@pytest.fixture(params=TRANSPORTS)
-def transport(request: pytest.FixtureRequest) -> Transport:
-    """How calls are made."""
-    found: Transport = request.param
-    return found
-
-
 def endpoint(bench: ServerHarness) -> str:
     return f"127.0.0.1:{bench.port}"
 
 
 @pytest.mark.slow
-async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness, transport: Transport) -> None:
+async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness) -> None:
     """The async client handles a thousand calls at once, a failed condition, a refused request and a pipeline."""
-    rc = AsyncClient(endpoint(bench), timeout=TIMEOUT_SECONDS, sessions=False, routing="gateway", transport=transport)
+    rc = AsyncClient(endpoint(bench), timeout=TIMEOUT_SECONDS, sessions=False, routing="gateway")
     async with rc:
         assert (await rc.put("k", bytes(200_000))).revision > 0
         entry = await rc.get("k")
@@ -48,11 +40,11 @@ async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness, tr
         assert [b"v"] * 300 == [(await future).value for future in futures]
 
 
-async def test_the_blocking_client_makes_calls_and_streams(bench: ServerHarness, transport: Transport) -> None:
+async def test_the_blocking_client_makes_calls_and_streams(bench: ServerHarness) -> None:
     """The blocking client handles calls, errors and a pipeline from a thread."""
 
     def work() -> None:
-        options = {"timeout": TIMEOUT_SECONDS, "sessions": False, "routing": "gateway", "transport": transport}
+        options = {"timeout": TIMEOUT_SECONDS, "sessions": False, "routing": "gateway"}
         with Client(endpoint(bench), **options) as rc:  # type: ignore[arg-type]
             assert rc.put("k", bytes(200_000)).revision > 0
             entry = rc.get("k")

@@ -1,4 +1,4 @@
-"""The application's current span reaches the node: from both Python clients, by both transports, through both gRPC servers."""
+"""The application's current span reaches the node: from both Python clients, through both gRPC servers."""
 
 import asyncio
 import subprocess
@@ -10,7 +10,6 @@ from opentelemetry import trace
 
 from raftcache import ops
 from raftcache.client import AsyncClient, Client
-from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.clock import SystemClock
 from tests.framework.gateway.grpc_server import serving
 from tests.framework.gateway.memory_node import MemoryNode
@@ -19,15 +18,14 @@ CONTEXT = trace.SpanContext(0xABC, 0xDEF, is_remote=False, trace_flags=trace.Tra
 TRACEPARENT = "00-00000000000000000000000000000abc-0000000000000def-01"
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_calls_carry_the_current_span(kind: str, transport: Transport) -> None:
+async def test_calls_carry_the_current_span(kind: str) -> None:
     """Single calls and batches carry the current span, and a later call outside a span carries none."""
     node = MemoryNode(clock=SystemClock(), shards=1)
     bench = await serving(kind, node=node, gateway=replace(node.gateway(), tracing=True))
     endpoint, span = f"127.0.0.1:{bench.port}", trace.NonRecordingSpan(CONTEXT)
 
     def blocking() -> None:
-        with Client(endpoint, timeout=60, sessions=False, routing="gateway", transport=transport) as client:
+        with Client(endpoint, timeout=60, sessions=False, routing="gateway") as client:
             with trace.use_span(span):
                 client.put("k", b"v")
                 client.batch([ops.get("k")])
@@ -35,7 +33,7 @@ async def test_calls_carry_the_current_span(kind: str, transport: Transport) -> 
 
     try:
         await asyncio.to_thread(blocking)
-        async with AsyncClient(endpoint, timeout=60, sessions=False, routing="gateway", transport=transport) as client:
+        async with AsyncClient(endpoint, timeout=60, sessions=False, routing="gateway") as client:
             with trace.use_span(span):
                 await client.put("k", b"v")
                 await client.batch([ops.get("k")])
