@@ -13,6 +13,7 @@ import pytest
 from raftcache.client.local_cache import connection
 from raftcache.client.local_cache.cache import LocalCache
 from raftcache.client.model.ops import SERVICE
+from raftcache.client.transport.http2 import reconnect
 from raftcache.v1.cache_pb2 import CacheRequest, CacheResponse
 from tests.framework.client.scripted_driver import Scripted
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
@@ -55,8 +56,8 @@ def node() -> Iterator[CacheNode]:
 
 @pytest.fixture
 def cache(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCache]:
-    for name in ("CLOSE_SECONDS", "CONNECT_SECONDS"):
-        monkeypatch.setattr(connection, name, TIMEOUT_SECONDS)
+    monkeypatch.setattr(connection, "CLOSE_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(reconnect, "CONNECT_SECONDS", TIMEOUT_SECONDS)
     with closing(LocalCache(Scripted().core, 1 << 20)) as found:
         yield found
 
