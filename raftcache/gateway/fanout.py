@@ -1,4 +1,6 @@
-"""The building blocks of calls that read from all shards, such as scans, which the gRPC and Redis servers share.
+"""Runs the calls that ask whole shards, such as scans, for both the gRPC and the Redis server.
+
+Such a call is a generator (`Rounds`). `Fanout` drives it, and the protocol's `FanoutPolicy` decides about retries.
 
 A call asks the shards of this node's shard map by name. If a split has closed one, that shard refuses, so no key is
 missed. The call then waits until the map shows the split (`follow_split`), and begins again. What a client keeps between
@@ -6,16 +8,162 @@ two calls names ranges of slots, because a split changes their shards (`shards_i
 """
 
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from random import Random
+from typing import Protocol, TypeVar
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable
-from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable, WrongShard
+from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import ShardId, Slot
-from raftcache.shard.request import CallbackSink, Reply, Request
-from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
+from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, Scan, ScanResult
+
+T = TypeVar("T")
+
+ShardOperations = list[tuple[ShardId, Operation]]
+"""One round of a call: each operation with the shard that is to run it."""
+Rounds = Generator[ShardOperations, list[Reply], T]
+"""A call that yields rounds, is sent the successful replies of each in the same order, and returns its result."""
+
+
+class FanoutPolicy(Protocol):
+    """Decides when the rounds of one `Fanout` run and whether they are retried, and responds to its client."""
+
+    def next_deadline_ns(self) -> int | None:
+        """Returns the deadline of a round that is sent now, or None to end the call with the result None."""
+
+    def on_round_done(self, proceed: Callable[[], None]) -> None:
+        """Calls `proceed`, now or later, after a round has succeeded."""
+
+    def on_error(self, fanout: "Fanout", error: RaftCacheError, shard: int) -> None:
+        """Either fails the call, or has it `attempt` again. `shard` is the source of the error, or -1."""
+
+    def on_result(self, result: object) -> None:
+        """Responds with what the generator has returned."""
+
+
+class Fanout:
+    """Drives one call: it submits the rounds of the generator that `begin` creates, and collects their replies."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        begin: Callable[[], Rounds[object]],
+        policy: FanoutPolicy,
+        consistency: Consistency = Consistency.LINEARIZABLE,
+        traceparent: str = "",
+    ) -> None:
+        self.round: ShardOperations = []
+        self._gateway = gateway
+        self._begin = begin
+        self._policy = policy
+        self._consistency = consistency
+        self._traceparent = traceparent
+        self._rounds: Rounds[object] | None = None
+        self._namespaces_epoch = 0
+        """The epoch of the list of namespaces when the generator began, and so looked up its namespace."""
+        self._replies: dict[int, Reply] = {}
+        """The replies that have arrived, by their position in the round."""
+        self._buffered_bytes = 0
+        """The bytes of the keys and values in `_replies`, which count as in flight."""
+        self._dropped = False
+        """Whether this round's pages were dropped for lack of memory, so that it will fail."""
+
+    def attempt(self) -> None:
+        """Submits the current round, or begins the call if it has no generator."""
+        deadline_ns = self._policy.next_deadline_ns()
+        if deadline_ns is None:
+            self.reset()
+            self._policy.on_result(None)
+        elif self._rounds is None:
+            self._advance([])
+        else:
+            requests = [
+                Request(
+                    position,
+                    operation,
+                    SHARD_WIDE,
+                    deadline_ns,
+                    shard,
+                    consistency=self._consistency,
+                    namespaces_epoch=self._namespaces_epoch,
+                    traceparent=self._traceparent,
+                )
+                for position, (shard, operation) in enumerate(self.round)
+            ]
+            self._gateway.node.submit(requests, self)
+
+    def reset(self) -> None:
+        """Closes the generator, which frees what it holds. A further `attempt` begins the call again."""
+        rounds, self._rounds = self._rounds, None
+        if rounds is not None:
+            rounds.close()
+
+    def deliver(self, replies: list[Reply]) -> None:
+        """Implements `ReplySink`. A round ends with its last reply, and fails with the first error that has arrived."""
+        for reply in replies:
+            self._replies[reply.token] = reply
+        if len(self._replies) < len(self.round):
+            self._buffer_pages(replies)
+            return
+        arrived = self._replies
+        self._gateway.in_flight.bytes -= self._buffered_bytes
+        self._replies, self._buffered_bytes, self._dropped = {}, 0, False
+        for position, reply in arrived.items():
+            failure = failure_of(reply)
+            if failure is not None:
+                shard = self.round[position][0] if isinstance(failure, WrongShard) else reply.shard
+                self._policy.on_error(self, failure, shard)
+                return
+        self._policy.on_round_done(partial(self._advance, [arrived[each] for each in range(len(arrived))]))
+
+    def _buffer_pages(self, replies: list[Reply]) -> None:
+        """Counts the memory of pages that must wait for those of other shards, or drops them beyond the node's limit."""
+        in_flight, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
+        size = sum([_page_bytes(each) for each in replies])
+        # A call that is alone passes even above the limit, or it could never end.
+        others = in_flight.bytes - self._buffered_bytes
+        if self._dropped or (size and others and in_flight.bytes + size > bytes_max):
+            in_flight.bytes -= self._buffered_bytes
+            self._buffered_bytes, self._dropped = 0, True
+            refusal = in_flight_limit_error("page", bytes_max)
+            for reply in self._replies.values():
+                if failure_of(reply) is None:
+                    reply.result = refusal
+        else:
+            in_flight.bytes += size
+            self._buffered_bytes += size
+
+    def _advance(self, replies: list[Reply]) -> None:
+        """Runs the generator up to its next round that has operations, or to its end."""
+        rounds, self._rounds = self._rounds, None
+        try:
+            if rounds is None:
+                self._namespaces_epoch = self._gateway.routes.namespaces_epoch()
+                rounds = self._begin()
+                self.round = next(rounds)
+            else:
+                self.round = rounds.send(replies)
+            while not self.round:
+                self.round = rounds.send([])
+        except StopIteration as end:
+            self._policy.on_result(end.value)
+        except OutdatedMap as outdated:
+            self._policy.on_error(self, WrongShard(str(outdated)), outdated.shard)
+        except RaftCacheError as error:
+            self._policy.on_error(self, error, -1)
+        else:
+            self._rounds = rounds
+            self.attempt()
+
+
+def _page_bytes(reply: Reply) -> int:
+    """Returns the bytes of the keys and values in a reply to a scan, or 0 for any other reply."""
+    result = reply.result
+    return sum([len(each.key) + len(each.value) for each in result.entries]) if isinstance(result, ScanResult) else 0
 
 
 def all_shards(gateway: Gateway) -> list[ShardId]:
@@ -115,13 +263,18 @@ def follow_split(
     gateway.node.submit([Request(None, Scan(b"", limit=1, count_only=True), slot, deadline_ns)], CallbackSink(on_reply))
 
 
-Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]
-"""A generator that implements a call in several rounds. It yields an operation per shard, is sent the replies by shard,
-and returns bytes.
-"""
+def merge_in_order(items: dict[bytes, T], next_keys: list[bytes], limit: int) -> tuple[list[T], bytes]:
+    """Merges the pages of several shards. `items` has their contents by stored key, and `next_keys` the key at which each
+    unfinished shard continues. Nothing from the lowest of those on is returned, because keys may be missing there.
+
+    Returns up to `limit` items in order, and the key at which the next page starts, which is empty at the end.
+    """
+    keys = sorted(items)
+    end = min(next_keys + keys[limit : limit + 1], default=b"")
+    return [items[key] for key in keys if not end or key < end], end
 
 
-def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, random: Random) -> Rounds:
+def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, random: Random) -> Rounds[bytes]:
     """Picks a random key of the namespace that is in the set `readable`, as a generator like `draw_key`. Each of the
     set's ranges that has keys is equally likely. It returns empty bytes if there is no such key.
     """
@@ -132,15 +285,14 @@ def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, 
     return b""
 
 
-def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
+def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds[bytes]:
     """Picks a random key in the range of `pick` from all of `shards`, for RANDOMKEY and the gRPC method `RandomKey`. It returns empty bytes if
     there is no key.
 
-    It is a generator that yields one operation per shard and is sent their replies. Each shard answers `pick` with a
-    candidate key and its number of keys, and one shard is drawn, weighted by that number.
+    Each shard answers `pick` with a candidate key and its number of keys. One shard is drawn, weighted by that number.
     """
-    replies = yield dict.fromkeys(shards, pick)
-    picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}
+    replies = yield [(each, pick) for each in shards]
+    picks = {shard: page_of(reply) for shard, reply in zip(shards, replies, strict=True) if page_of(reply).count}
     while picks:
         shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
         # If the picked key has expired, take the next live one, and wrap around after the last.
@@ -148,8 +300,8 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
             more = True
             while more:
                 scan = Scan(pick.lo, pick.hi, limit=1, keys_only=True, namespace=pick.namespace, start=start_key)
-                replies = yield {shard: scan}
-                page = page_of(replies[shard])
+                replies = yield [(shard, scan)]
+                page = page_of(replies[0])
                 if page.entries:
                     return page.entries[0].key
                 more, start_key = page.more, page.next_key

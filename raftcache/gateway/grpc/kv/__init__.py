@@ -12,7 +12,7 @@ replies into responses.
 - `sequencer`: keeps the operations of a batch or pipeline in order per slot.
 - `response_limit`: replaces the results that do not fit into a response by errors.
 - `scan`: the `Scan` method, which merges pages from all shards.
-- `ranges`: the `DeleteRange` and `RandomKey` methods.
+- `ranges`: the `DeleteRange` and `RandomKey` methods, and the retry policy that they share with `Scan`.
 - `watch`: the `Watch` stream.
 - `cache`: the `Cache` stream, on which clients get copies of keys.
 """

@@ -1,8 +1,5 @@
 """The `DeleteRange` and `RandomKey` methods, which query shards in several rounds.
 
-Each is a generator: it yields the operation for each shard, is sent their replies, and returns the serialised response.
-`FanoutCall` runs it.
-
 A range delete is a series of calls, linked by a token. The first records the revision of each shard. Each later one
 lists the next keys of one shard, and deletes those that existed at that revision. So a step may be repeated, on any
 node and however late: it never removes a key that was created after the first call.
@@ -19,13 +16,14 @@ continue from their parent's last one. A call that meets a split begins again: i
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from random import Random
 from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
 from raftcache.gateway.fanout import (
-    OutdatedMap,
+    Fanout,
     Rounds,
     are_ascending,
     draw_key_within,
@@ -36,19 +34,17 @@ from raftcache.gateway.fanout import (
     shards_in,
     shards_of_namespace,
 )
-from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import Revision, ShardId
-from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import (
     DeleteMany,
     IncrementResult,
-    Operation,
     Scan,
 )
 from raftcache.v1 import kv_pb2
@@ -68,9 +64,8 @@ _TOKEN_SHARD = Struct(">HHQ")
 _TOKEN_VERSION: Final = 3
 
 
-def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
-    """Runs one call of `DeleteRange`, which a client repeats until a key range is deleted from all shards. It is a
-    generator that yields operations per shard, is sent their replies, and returns the serialised response.
+def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
+    """Runs one call of `DeleteRange`, which a client repeats until a key range is deleted from all shards.
 
     The first call records each shard's revision, so that keys created later are spared. Each later call deletes the
     next keys of one shard.
@@ -92,8 +87,8 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
 
     if not request.token:
         slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, namespace)}
-        replies = yield dict.fromkeys(slots, replace(scan, limit=1, count_only=True))
-        looks = {slots[shard]: page_of(reply) for shard, reply in replies.items()}
+        replies = yield [(shard, replace(scan, limit=1, count_only=True)) for shard in slots]
+        looks = {slots[shard]: page_of(reply) for shard, reply in zip(slots, replies, strict=True)}
         left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
         return _encode_step(0, left, b"", namespace=namespace)
 
@@ -102,20 +97,19 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
     # If the shard was split since the last step, its first child continues. The others begin at the start of the range.
     shards = shards_in(gateway, first_slots)
     shard, left[:1] = shards[0], [(owned_slots(gateway, each), as_of) for each in shards]
-    replies = yield {shard: replace(scan, start=start_key)}
-    page, deleted = page_of(replies[shard]), 0
+    replies = yield [(shard, replace(scan, start=start_key))]
+    page, deleted = page_of(replies[0]), 0
     keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
     if keys:
-        replies = yield {shard: DeleteMany(keys, as_of, scan.namespace)}
-        result = replies[shard].result
+        replies = yield [(shard, DeleteMany(keys, as_of, scan.namespace))]
+        result = replies[0].result
         assert isinstance(result, IncrementResult), f"a DeleteMany has the result {result}"
         deleted = result.value
     return _encode_step(deleted, left if page.more else left[1:], page.next_key, namespace=namespace)
 
 
-def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
-    """Runs one `RandomKey` call, as a generator for `FanoutCall`. Its response has a random key of the namespace that
-    the client may read, if there is one.
+def random_key(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
+    """Runs one `RandomKey` call. Its response has a random key of the namespace that the client may read, if there is one.
 
     Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`.
     """
@@ -127,93 +121,39 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
     return (kv_pb2.RandomKeyResponse(key=key) if key else kv_pb2.RandomKeyResponse()).SerializeToString()
 
 
-class FanoutCall:
-    """Drives a gRPC call that queries shards in several rounds. It submits the operations that a generator yields
-    and sends back the replies, until the generator returns the response or a shard fails. If a shard has been split, it
-    begins again with a new generator from `method`.
+class RetryAfterSplit:
+    """The `FanoutPolicy` of a gRPC call: it begins again once this node's shard map shows the split that it has met.
+    Any other error goes to the client, which has retries of its own.
     """
 
-    def __init__(
-        self,
-        gateway: Gateway,
-        call: GrpcCall,
-        method: Callable[[Gateway, GrpcCall], Rounds],
-        deadline_ns: int,
-        respond: Callable[[GrpcCall, bytes | ErrorStatus], None],
-    ) -> None:
+    def __init__(self, gateway: Gateway, deadline_ns: int, respond: Callable[[bytes | ErrorStatus], None]) -> None:
         self._gateway = gateway
-        self._call = call
-        self._method = method
-        self._rounds = method(gateway, call)
         self._deadline_ns = deadline_ns
-        self._namespaces_epoch = gateway.routes.namespaces_epoch()
         self._respond = respond
-        self._request_count = 0
-        self._replies: dict[ShardId, Reply] = {}
 
-    def start(self) -> None:
-        """Submits the first round of operations. Raises: the `RaftCacheError` with which the generator refuses the
-        call.
-        """
-        try:
-            operations = next(self._rounds)
-        except OutdatedMap as outdated:
-            follow_split(self._gateway, outdated.shard, self._deadline_ns, self._restart)
+    def next_deadline_ns(self) -> int:
+        return self._deadline_ns
+
+    def on_round_done(self, proceed: Callable[[], None]) -> None:
+        proceed()
+
+    def on_error(self, fanout: Fanout, error: RaftCacheError, shard: int) -> None:
+        fanout.reset()
+        if isinstance(error, WrongShard) and shard >= 0:
+            follow_split(self._gateway, ShardId(shard), self._deadline_ns, partial(self._on_split_known, fanout))
         else:
-            self._submit_round(operations)
+            self._respond(error_status_of(error, shard))
 
-    def _restart(self, error: RaftCacheError | None) -> None:
-        """Starts the call again after it has waited for this node's shard map to show a split. If waiting has failed
-        with `error`, or the call cannot start, the client gets an error response.
-        """
+    def _on_split_known(self, fanout: Fanout, error: RaftCacheError | None) -> None:
+        """Begins the call again, unless the wait for the shard map has failed."""
         if error is None:
-            self._rounds = self._method(self._gateway, self._call)
-            try:
-                self.start()
-            except RaftCacheError as refusal:
-                error = refusal
-        if error is not None:
-            self._respond(self._call, error_status_of(error))
-
-    def deliver(self, replies: list[Reply]) -> None:
-        """Collects the shards' replies. Once all of a round have arrived, it starts the next round or responds."""
-        self._replies.update({reply.token: reply for reply in replies})
-        if len(self._replies) < self._request_count:
-            return
-        for shard, reply in self._replies.items():
-            failure = failure_of(reply)
-            if isinstance(failure, WrongShard):
-                follow_split(self._gateway, shard, self._deadline_ns, self._restart)
-                return
-            if failure is not None:
-                self._respond(self._call, error_status_of(failure, reply.shard))
-                return
-        try:
-            operations = self._rounds.send(self._replies)
-        except StopIteration as end:
-            self._respond(self._call, end.value)
+            fanout.attempt()
         else:
-            self._submit_round(operations)
+            self._respond(error_status_of(error))
 
-    def _submit_round(self, operations: dict[ShardId, Operation]) -> None:
-        """Sends each shard its operation of the call's next round, and forgets the replies of the previous round. The
-        new replies arrive in `deliver`.
-        """
-        self._request_count, self._replies = len(operations), {}
-        traceparent = self._gateway.traceparent(self._call.peer)
-        requests = [
-            Request(
-                shard,
-                each,
-                SHARD_WIDE,
-                self._deadline_ns,
-                shard,
-                namespaces_epoch=self._namespaces_epoch,
-                traceparent=traceparent,
-            )
-            for shard, each in operations.items()
-        ]
-        self._gateway.node.submit(requests, self)
+    def on_result(self, result: object) -> None:
+        assert isinstance(result, bytes), f"{type(result).__name__} is no serialised response"
+        self._respond(result)
 
 
 def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_key: bytes, *, namespace: int) -> bytes:

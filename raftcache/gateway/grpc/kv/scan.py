@@ -22,31 +22,31 @@ Rules of this file:
 """
 
 import struct
-from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
 from raftcache.gateway.fanout import (
-    OutdatedMap,
+    Rounds,
+    ShardOperations,
     are_ascending,
-    follow_split,
+    merge_in_order,
     owned_slots,
+    page_of,
     require_same_namespace,
     shards_in,
     shards_of_namespace,
 )
-from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
+from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import consistency_of, fill_entry, fill_header
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
-from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
+from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
-from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.key_range import KeyRange
-from raftcache.shard.request import Reply, Request
+from raftcache.shard.request import Consistency, Reply
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, scan_order, stored_range
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.v1 import kv_pb2
 
@@ -68,89 +68,59 @@ _TOKEN_ITEM = struct.Struct("<HHH")  # first slot, end of the slots, key bytes
 _ALL_SLOTS: Final = (0, SLOT_COUNT)
 
 
-class ScanCall:
-    """One gRPC `Scan` call in progress. It asks the shards for their keys in a range, receives their replies in
-    `deliver`, and merges them into one page in key order.
-    """
+class PageScan:
+    """One gRPC `Scan` call: it plans what to ask of each shard, and merges their replies into one page."""
 
-    def __init__(
-        self, gateway: Gateway, call: GrpcCall, respond: Callable[[GrpcCall, bytes | ErrorStatus], None]
-    ) -> None:
+    def __init__(self, gateway: Gateway, call: GrpcCall) -> None:
+        """Parses the request. Raises: `InvalidRequest`."""
+        request, limits = parse(kv_pb2.ScanRequest.FromString, call.message), gateway.kv_limits
+        self.consistency: Consistency = consistency_of(request.consistency)
         self._gateway = gateway
         self._call = call
-        self._respond = respond
-        self._request = kv_pb2.ScanRequest()
-        self._deadline_ns = 0
+        self._request = request
+        self._limit = min(request.limit or limits.scan_entries_max, limits.scan_entries_max)
+        self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
+        """The maximum bytes of the whole response."""
+        self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
+        """The maximum bytes of the entries on the page."""
         self._namespace = 0
         self._scope: SlotRange = _ALL_SLOTS
         """The slots whose keys a listing returns: those of the shard that the request names, or all."""
         self._slots: dict[ShardId, SlotRange] = {}
-        """The slots of each shard that is asked."""
+        """The slots of each shard that is asked, in the order of the round."""
         self._next_parts: dict[ShardId, bytes] = {}
         """The key at which each shard's scan continues after the current range of keys that the client may read. A
         shard has no entry if that range is the last.
         """
-        self._request_count = 0
-        self._replies: list[Reply] = []
-        self._buffered_bytes = 0
-        """The bytes of the keys and values that have arrived, while the replies of other shards are missing."""
-        self._dropped = False
-        """Whether the shards' replies were dropped for lack of memory, so that the scan will fail."""
-        self._limit = 0
-        self._bytes_max = 0
-        """The maximum bytes of the entries on the page."""
-        self._response_bytes_max = 0
-        """The maximum bytes of the whole response: the larger of what the caller accepts and what the request asks
-        for.
-        """
 
-    def start(self, deadline_ns: int) -> None:
-        """Parses the request, and submits a scan to each shard. Raises: `InvalidRequest`, `PermissionDenied`,
-        `WrongShard` or `Unavailable`, all before anything is submitted.
+    def rounds(self) -> Rounds[bytes]:
+        """Reads the page in one round, and returns the serialised response.
+
+        Raises: `InvalidRequest`, `PermissionDenied`, `WrongShard`, `Unavailable` or `OutdatedMap`, all before the round.
         """
-        gateway, call = self._gateway, self._call
-        request = self._request = parse(kv_pb2.ScanRequest.FromString, call.message)
-        limits = gateway.kv_limits
-        self._limit = min(request.limit or limits.scan_entries_max, limits.scan_entries_max)
-        self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
-        self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
-        namespace = self._namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
-        self._deadline_ns = deadline_ns
-        try:
-            start_keys = self._start_keys(namespace)
-        except OutdatedMap as outdated:
-            follow_split(gateway, outdated.shard, deadline_ns, self._restart)
-            return
-        self._slots = {shard: owned_slots(gateway, shard) for shard in start_keys}
+        replies = yield self._plan()
+        return self._encode_page(replies)
+
+    def _plan(self) -> ShardOperations:
+        """Returns the scan for each shard, ordered by shard."""
+        gateway, request = self._gateway, self._request
+        namespace = self._namespace = gateway.namespace_for(self._call.peer, self._call.method, request.namespace)
+        start_keys = self._start_keys(namespace)
+        self._slots, self._next_parts = {}, {}
         entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(start_keys))))
         bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(start_keys)))
-        consistency = consistency_of(request.consistency)
         parts_from = {key: self._readable_parts(namespace, key) for key in dict.fromkeys(start_keys.values())}
-        requests, traceparent = [], gateway.traceparent(self._call.peer)
-        for shard, start_key in start_keys.items():
+        scans: ShardOperations = []
+        for shard, start_key in sorted(start_keys.items()):
+            self._slots[shard] = owned_slots(gateway, shard)
             parts = parts_from[start_key]
             lo, hi = parts[0]
             if len(parts) > 1:
                 self._next_parts[shard] = parts[1][0]
             scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace, start_key)
-            scan.check(limits)
-            requests.append(
-                Request(shard, scan, SHARD_WIDE, deadline_ns, shard, consistency=consistency, traceparent=traceparent)
-            )
-        self._request_count = len(requests)
-        gateway.node.submit(requests, self)
-
-    def _restart(self, error: RaftCacheError | None) -> None:
-        """Reads the scan's current page again after it has waited for this node's shard map to show a split. If waiting
-        has failed with `error`, or the scan cannot start, the client gets an error response.
-        """
-        if error is None:
-            try:
-                ScanCall(self._gateway, self._call, self._respond).start(self._deadline_ns)
-            except RaftCacheError as refusal:
-                error = refusal
-        if error is not None:
-            self._respond(self._call, error_status_of(error))
+            scan.check(gateway.kv_limits)
+            scans.append((shard, scan))
+        return scans
 
     def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
         """Returns the contiguous ranges of keys that the client may read between `start_key` and the end of the scan,
@@ -160,44 +130,6 @@ class ScanCall:
         hi: bytes | None = self._request.hi or None
         readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, lo, hi)
         return [(lo, hi)] if readable.everything else readable.intersect(lo, hi)[:2]
-
-    def deliver(self, replies: list[Reply]) -> None:
-        """Collects the shards' replies. Once all have arrived, it responds with the merged page or the first error.
-        If a shard has been split, the page begins again.
-        """
-        self._replies += replies
-        if len(self._replies) < self._request_count:
-            self._buffer_pages(replies)
-            return
-        self._gateway.in_flight.bytes -= self._buffered_bytes
-        for reply in self._replies:
-            failure = failure_of(reply)
-            if isinstance(failure, WrongShard):
-                follow_split(self._gateway, _shard_of(reply), self._deadline_ns, self._restart)
-                return
-            if failure is not None:
-                self._respond(self._call, error_status_of(failure, reply.shard))
-                return
-        self._respond(self._call, self._encode_page())
-
-    def _buffer_pages(self, replies: list[Reply]) -> None:
-        """Counts the memory of replies that must wait for those of other shards. If the node's limit is exceeded, this
-        scan drops its replies and will fail.
-        """
-        unfinished, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
-        size = sum(_bytes_of(reply) for reply in replies)
-        # A scan that is alone passes even above the limit, or it could never end.
-        others = unfinished.bytes - self._buffered_bytes
-        if self._dropped or (others and unfinished.bytes + size > bytes_max):
-            unfinished.bytes -= self._buffered_bytes
-            self._buffered_bytes, self._dropped = 0, True
-            refusal = in_flight_limit_error("page", bytes_max)
-            for reply in self._replies:
-                if isinstance(reply.result, ScanResult):
-                    reply.result = refusal
-        else:
-            unfinished.bytes += size
-            self._buffered_bytes += size
 
     def _start_keys(self, namespace: int) -> dict[ShardId, bytes]:
         """Returns the shards to scan and the stored key at which each starts, according to the request and its page
@@ -230,15 +162,13 @@ class ScanCall:
         self._scope = ranges[0]
         return {shard: key for part, key in start_keys.items() for shard in shards_in(gateway, part)}
 
-    def _encode_page(self) -> bytes:
+    def _encode_page(self, replies: list[Reply]) -> bytes:
         """Merges the shards' replies, and returns the serialised `ScanResponse` with the token of the next page."""
         request, response = self._request, kv_pb2.ScanResponse()
         pages: list[tuple[ShardId, ScanResult]] = []
-        for reply in sorted(self._replies, key=_shard_of):
-            result = reply.result
-            assert isinstance(result, ScanResult), f"a Scan has the result {result}"
+        for shard, reply in zip(self._slots, replies, strict=True):
+            result = page_of(reply)
             fill_header(response.headers.add(), reply, result.revision, self._gateway.routes.leader_hint)
-            shard = _shard_of(reply)
             if not result.more and shard in self._next_parts:
                 result.more, result.next_key = True, self._next_parts[shard]
             pages.append((shard, result))
@@ -267,18 +197,14 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
 
     The page has at most `limit` entries and `bytes_max` serialised bytes, except that its first entry may be larger.
     """
-    horizon = min((page.next_key for page in pages if page.more), default=None)
     by_order = {scan_order(entry.key): entry for page in pages for entry in page.entries}
-    orders = sorted(by_order)
-    entries = [by_order[order] for order in orders]
+    entries, next_key = merge_in_order(by_order, [page.next_key for page in pages if page.more], limit)
     size = 0
     for position, entry in enumerate(entries):
-        if horizon is not None and orders[position] >= horizon:
-            return entries[:position], horizon
         size += len(entry.key) + len(entry.value) + ENTRY_BYTES_MAX
-        if position and (position >= limit or size > bytes_max):
-            return entries[:position], orders[position]
-    return entries, horizon or b""
+        if position and size > bytes_max:
+            return entries[:position], scan_order(entry.key)
+    return entries, next_key
 
 
 def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> ShardId:
@@ -345,17 +271,3 @@ def _bad_token(why: str) -> RaftCacheError:
         f"the page token does not fit this scan: {why}. Repeat all fields of the first page's request with it",
         metadata={"field": "page_token"},
     )
-
-
-def _bytes_of(reply: Reply) -> int:
-    """Returns the bytes of the keys and values in a shard's reply to a scan, or 0 if it failed."""
-    result = reply.result
-    return sum(len(entry.key) + len(entry.value) for entry in result.entries) if isinstance(result, ScanResult) else 0
-
-
-def _shard_of(reply: Reply) -> ShardId:
-    """Returns the shard that has sent this reply to a scan. It is read from `reply.token`, the tag that the request
-    carried.
-    """
-    assert isinstance(reply.token, int), f"the token of a scan came back as {reply.token!r}"
-    return ShardId(reply.token)

@@ -13,19 +13,21 @@ Rules of this file:
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable
+from raftcache.gateway.fanout import Fanout, Rounds
 from raftcache.gateway.gateway import Decoded, Gateway, failure_of
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.convert import CONVERTERS, SERVICE, Converter, decode, encode_response, set_namespace
 from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, split_namespace
 from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.kv.put_batch import PutBatchToken, try_put_batch
-from raftcache.gateway.grpc.kv.ranges import FanoutCall, delete_range, random_key
+from raftcache.gateway.grpc.kv.ranges import RetryAfterSplit, delete_range, random_key
 from raftcache.gateway.grpc.kv.response_limit import encode_transaction_response, response_bytes_max
-from raftcache.gateway.grpc.kv.scan import ScanCall, client_shard
+from raftcache.gateway.grpc.kv.scan import PageScan, client_shard
 from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, ErrorStatus, GrpcCall, StreamSink
 from raftcache.gateway.grpc.server.parsing import parse, parse_batch
 from raftcache.gateway.grpc.server.status import error_status_of
@@ -235,17 +237,25 @@ class _UnaryHandler:
         """Starts a gRPC `Scan` call, which reads one page of a key range from the shards and responds when they have
         replied.
         """
-        ScanCall(self._gateway, call, self._respond).start(deadline_ns)
+        scan = PageScan(self._gateway, call)
+        self._fan_out(call, scan.rounds, deadline_ns, scan.consistency)
 
     def _delete_range(self, call: GrpcCall, deadline_ns: int) -> None:
         """Starts a gRPC `DeleteRange` call, which does the next step of deleting a key range and responds when the
         shards have replied.
         """
-        FanoutCall(self._gateway, call, delete_range, deadline_ns, self._respond).start()
+        self._fan_out(call, partial(delete_range, self._gateway, call), deadline_ns, Consistency.LINEARIZABLE)
 
     def _random_key(self, call: GrpcCall, deadline_ns: int) -> None:
         """Starts a gRPC `RandomKey` call, which asks all shards for a random key and responds with one of them."""
-        FanoutCall(self._gateway, call, random_key, deadline_ns, self._respond).start()
+        self._fan_out(call, partial(random_key, self._gateway, call), deadline_ns, Consistency.LINEARIZABLE)
+
+    def _fan_out(
+        self, call: GrpcCall, begin: Callable[[], Rounds[bytes]], deadline_ns: int, consistency: Consistency
+    ) -> None:
+        """Starts a call that asks whole shards."""
+        policy = RetryAfterSplit(self._gateway, deadline_ns, partial(self._respond, call))
+        Fanout(self._gateway, begin, policy, consistency, self._gateway.traceparent(call.peer)).attempt()
 
     def _batch(self, call: GrpcCall, deadline_ns: int) -> None:
         """Starts a gRPC `Batch` call, which holds many operations. A batch of only unconditional puts becomes one

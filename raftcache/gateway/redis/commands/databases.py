@@ -14,13 +14,13 @@ from typing import Final
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.gateway.fanout import ShardOperations
 from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.dispatch.multi_shard import (
     FanoutRounds,
-    ShardOperations,
     fan_out_whole,
     is_transient,
     shards_served,

@@ -10,7 +10,7 @@ such a user, cursors included, depend on none of the other keys.
 A cursor names no shard, so it stays valid when a shard is split.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.fanout import draw_key, page_of, shards_of_namespace
+from raftcache.gateway.fanout import Rounds, draw_key, page_of, shards_of_namespace
 from raftcache.gateway.redis.commands.key_listing import (
     CURSOR_END,
     SCAN_WINDOW_SLOTS,
@@ -30,7 +30,6 @@ from raftcache.gateway.redis.commands.key_listing import (
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import (
     FanoutRounds,
-    ShardOperations,
     covers_own_slots_only,
     fan_out,
     fan_out_whole,
@@ -44,7 +43,6 @@ from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.topology import ScanPosition
 from raftcache.ids import ShardId
 from raftcache.key_range import KeyRange, prefix_end
-from raftcache.shard.request import Reply
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
 from raftcache.statemachine.model.long_keys import stored_key
@@ -109,7 +107,7 @@ def _read_in_key_order(
     on_page: Callable[[ScanResult], bool],
     *,
     count_only: bool = False,
-) -> Generator[ShardOperations, list[Reply], bool]:
+) -> Rounds[bool]:
     """Reads the keys of `parts`, each a shard and a key range, one part after the other and each in key order. It
     passes pages of at most `page_keys` to `on_page`, and stops if that returns False. With `count_only` the pages hold
     only the number of keys.
@@ -338,14 +336,8 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
     """
     random = Random(client.env.gateway.clock.monotonic_ns())
     namespace = _namespace(client)
-    rounds = draw_key(shards_served(client, namespace), PickKey(random.getrandbits(64), namespace), random)
-    operations = next(rounds)
-    while True:
-        replies = yield list(operations.items())
-        try:
-            operations = rounds.send(dict(zip(operations, replies, strict=True)))
-        except StopIteration as end:
-            return end.value or None
+    key = yield from draw_key(shards_served(client, namespace), PickKey(random.getrandbits(64), namespace), random)
+    return key or None
 
 
 def _count_in_slot(client: RedisClient, arguments: list[bytes]) -> object:

@@ -1,43 +1,47 @@
 """Runs the commands that read from whole shards, such as SCAN, KEYS and DBSIZE.
 
-Each such command is a generator. It yields a round of operations for shards, is sent their replies, and finally returns
-the Redis reply.
+Each such command is a generator of `fanout.Rounds` that returns the Redis reply.
 
 Rules of this file:
 - A round that fails is retried until its own deadline, so a long command lasts as long as it makes progress.
 - If the namespace turns out to have been flushed, or a shard to have been split, the command starts again.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
-from raftcache.gateway.fanout import shards_of_namespace
-from raftcache.gateway.gateway import failure_of
+from raftcache.gateway.fanout import Fanout, Rounds, shards_of_namespace
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import ShardId
-from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
-from raftcache.statemachine.operations import Operation
+from raftcache.statemachine.model.slots import is_pinned
 
-ShardOperations = list[tuple[ShardId, Operation]]
-"""One round of reads: each operation with the shard that is to run it."""
-FanoutRounds = Generator[ShardOperations, list[Reply], object]
-"""A command that reads from shards: it yields rounds of operations, is sent the replies in the same order, and returns
-the Redis reply.
-"""
+FanoutRounds = Rounds[object]
 
 
 def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
-    """Prepares a Redis command that reads from several shards, such as SCAN or DBSIZE, and returns the deferred reply
-    that runs it. `begin` creates the command's generator, which yields rounds of reads.
-    """
-    return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
+    """Returns the deferred reply of the command whose generator `begin` creates."""
+    return DeferredReply(partial(start_fanout, client, begin, client.env.settings.deadline_ms))
+
+
+def start_fanout(
+    client: RedisClient, begin: Callable[[], FanoutRounds], timeout_ms: int, done: Callable[[object], None]
+) -> None:
+    """Runs the command whose generator `begin` creates, with `timeout_ms` for each round. `done` gets the reply or error."""
+
+    def rounds() -> FanoutRounds:
+        client.env.node.require_engine()
+        try:
+            return (yield from begin())
+        except CommandError as refusal:
+            return refusal
+
+    Fanout(client.env.gateway, rounds, _RetryTransient(client, timeout_ms, done)).attempt()
 
 
 def fan_out_whole(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
@@ -99,106 +103,37 @@ def is_transient(error: RaftCacheError) -> bool:
     return error.retryable or not error.definite or isinstance(error, (DeadlineExpired, NamespaceNotFound))
 
 
-class RedisFanout:
-    """Runs one Redis command that reads from several shards in rounds, such as SCAN or DBSIZE, and retries the rounds
-    that fail.
+class _RetryTransient:
+    """The `FanoutPolicy` of a Redis command, whose client does not retry by itself. It stops if the client disconnects."""
 
-    `begin` creates the command's generator. `done` gets the reply or the error.
-    """
-
-    def __init__(
-        self, client: RedisClient, begin: Callable[[], FanoutRounds], done: Callable[[object], None], timeout_ms: int
-    ) -> None:
+    def __init__(self, client: RedisClient, timeout_ms: int, done: Callable[[object], None]) -> None:
         self._client = client
-        self._gateway = client.env.gateway
-        self._begin = begin
+        self._clock = client.env.gateway.clock
         self._done = done
         self._timeout_ns = timeout_ms * NS_PER_MS
-        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._timeout_ns
-        self._rounds: FanoutRounds | None = None
-        self._operations: ShardOperations = []
-        self._replies: dict[int, Reply] = {}
+        self._deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
 
-    def attempt(self) -> None:
-        """Submits the current round of operations to the shards, or starts the command if it has not started. It stops
-        if the client has disconnected.
-        """
+    def next_deadline_ns(self) -> int | None:
         if not self._client.connection.is_open():
-            self._finish(None)
-        elif self._rounds is None:
-            self._advance([])
-        else:
-            self._replies = {}
-            deadline_ns = min(self._deadline_ns, self._gateway.clock.monotonic_ns() + SILENCE_TIMEOUT_NS)
-            requests = [
-                Request(number, operation, SHARD_WIDE, deadline_ns, shard)
-                for number, (shard, operation) in enumerate(self._operations)
-            ]
-            self._gateway.node.submit(requests, self)
+            return None
+        return min(self._deadline_ns, self._clock.monotonic_ns() + SILENCE_TIMEOUT_NS)
 
-    def deliver(self, replies: list[Reply]) -> None:
-        """Collects the shards' replies to the current round. When all are there, it continues the command or retries
-        the round. It implements `ReplySink`.
-        """
-        self._replies.update({reply.token: reply for reply in replies})
-        if len(self._replies) < len(self._operations):
-            return
-        for reply in self._replies.values():
-            if (failure := failure_of(reply)) is not None:
-                self._on_error(failure)
-                return
-        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._timeout_ns
-        self._client.env.pacer.call(partial(self._advance, [reply for _, reply in sorted(self._replies.items())]))
+    def on_round_done(self, proceed: Callable[[], None]) -> None:
+        self._deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
+        self._client.env.pacer.call(proceed)
 
-    def _advance(self, replies: list[Reply]) -> None:
-        """Sends the last round's replies to the command's generator, and then submits its next round or passes on its
-        result.
-        """
-        try:
-            if self._rounds is None:
-                self._client.env.node.require_engine()
-                self._rounds = self._begin()
-                self._operations = next(self._rounds)
-            else:
-                self._operations = self._rounds.send(replies)
-            while not self._operations:
-                self._operations = self._rounds.send([])
-        except StopIteration as end:
-            self._done(end.value)
-        except CommandError as refusal:
-            self._done(refusal)
-        except RaftCacheError as error:
-            self._rounds = None
-            self._on_error(error)
-        else:
-            self.attempt()
-
-    def _on_error(self, error: RaftCacheError) -> None:
-        """Handles a failed round of reads: retries it after a short delay if `error` is transient and the deadline has
-        not passed, and otherwise fails the command. If the database was flushed meanwhile, or one of the round's shards
-        was split, the command starts from the beginning.
-        """
+    def on_error(self, fanout: Fanout, error: RaftCacheError, shard: int) -> None:
+        env = self._client.env
         if isinstance(error, NamespaceNotFound):
-            self._abandon()
+            fanout.reset()
             error = self._client.services.refresh_database(self._client)
-        elif not all(self._gateway.routes.owns_slots(shard) for shard, _ in self._operations):
-            self._abandon()
-        if not is_transient(error):
-            self._finish(error)
-        elif self._gateway.clock.monotonic_ns() >= self._deadline_ns:
-            self._finish(DeadlineExpired(error.message))
+        elif not all(env.gateway.routes.owns_slots(asked) for asked, _ in fanout.round):
+            fanout.reset()
+        if is_transient(error) and self._clock.monotonic_ns() < self._deadline_ns:
+            env.loop.call_later(RETRY_DELAY_SECONDS, fanout.attempt)
         else:
-            self._client.env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
+            fanout.reset()
+            self._done(DeadlineExpired(error.message) if is_transient(error) else error)
 
-    def _abandon(self) -> None:
-        """Closes the command's generator, so that the next attempt starts the command again."""
-        if self._rounds is not None:
-            self._rounds.close()
-            self._rounds = None
-
-    def _finish(self, reply: object) -> None:
-        """Ends the command that reads from several shards: closes its generator, and passes `reply`, which may be an
-        error, to the caller's callback.
-        """
-        self._abandon()
-        self._done(reply)
+    def on_result(self, result: object) -> None:
+        self._done(result)

@@ -13,6 +13,7 @@ from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unavailable, WrongShard
+from raftcache.gateway.fanout import merge_in_order
 from raftcache.ids import ShardId
 from raftcache.key_range import KeyRange, prefix_end
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
@@ -29,7 +30,7 @@ from raftcache.server.http.console.key_reader import (
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
-from raftcache.statemachine.model.slots import is_pinned, pinned_slot, slot_in
+from raftcache.statemachine.model.slots import slot_in
 
 KEYS_MAX = 50
 """The most keys in one page of the key browser."""
@@ -107,7 +108,7 @@ class KeyBrowser:
     async def _list(self, namespace: int, within: KeyRange, start: bytes, limit: int) -> KeyListing:
         """Returns up to `limit` keys of a range from the stored key `start` on, merged from all shards of a namespace."""
         engine = self._node.require_engine()
-        shards = [engine.owner(pinned_slot(namespace))] if is_pinned(namespace) else list(engine.registry.owners)
+        shards = sorted(engine.namespace_sync.shards_of(namespace))
         for shard in shards:
             if engine.registry.known_leader(shard) is None:
                 engine.router.invalidate_leader(shard)  # This looks for all unknown leaders at the same time.
@@ -117,11 +118,9 @@ class KeyBrowser:
             await self._ask_leader(shard, CONSOLE_KEYS, ListingRequest(shard, namespace, *within, start, share))
             for shard in shards
         ]
-        keys = sorted((key for part in parts for key in part.keys), key=lambda key: key.stored_key)
-        # The listing is complete only below the lowest key that some shard has held back.
-        held_back = [part.next_key for part in parts if part.next_key is not None]
-        end = min(held_back + [key.stored_key for key in keys[limit:]], default=None)
-        return KeyListing([key for key in keys if end is None or key.stored_key < end], end)
+        found = {key.stored_key: key for part in parts for key in part.keys}
+        keys, end = merge_in_order(found, [part.next_key for part in parts if part.next_key is not None], limit)
+        return KeyListing(keys, end or None)
 
     async def _ask_leader(self, shard: ShardId, rpc: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Calls an RPC on the node that leads `shard`, and returns its response.

@@ -18,7 +18,7 @@ from typing import Final
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, RedisFanout
+from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fanout
 from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
 from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.client_state import ClientState
@@ -107,7 +107,7 @@ class InfoCommand:
 
         count = partial(_count_databases, client, counts)
         timeout_ms = client.env.settings.deadline_ms if needs_counts else COUNT_TIMEOUT_MS
-        return DeferredReply(lambda done: RedisFanout(client, count, partial(on_counted, done), timeout_ms).attempt())
+        return DeferredReply(lambda done: start_fanout(client, count, timeout_ms, partial(on_counted, done)))
 
     def _reply(self, client: RedisClient, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
         """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
