@@ -1175,7 +1175,7 @@ def retried_pop_applied_twice(patch: Patches) -> None:
     def on_error(self: Dispatcher, slot_request: SlotRequest, error: RaftCacheError) -> None:
         original(self, slot_request, error if error.definite else Unavailable(error.message))
 
-    original = patch.set(Dispatcher, "_on_error", on_error)
+    original = patch.set(Dispatcher, "on_error", on_error)
 
 
 @_bug("a commit does not check that its collections are the versions that it has read", "a lost update", "hash")

@@ -32,6 +32,7 @@ from raftcache.gateway.redis.blocking.feed import WaiterFeed
 from raftcache.gateway.redis.blocking.messages import TICK_NS, KeyWaiter
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.execution.command_table import CommandCall, Wait
 from raftcache.gateway.redis.execution.pacing import Steps
@@ -77,11 +78,19 @@ class _BlockedAttempt(SlotRequest):
 
     def __init__(self, blocked: "_Blocked") -> None:
         call = blocked.call
+        slot = call.slot_of(call.keys[0])
         super().__init__(
-            blocked.client, _UNQUEUED, call.slot_of(call.keys[0]), [blocked.arguments], None, writes=call.command.writes
+            blocked.client, _UNQUEUED, slot, [blocked.arguments], LEADER_CALL_SENDER, writes=call.command.writes
         )
-        self.blocking, self.keys = True, call.keys
+        self.keys = call.keys
         self._blocked = blocked
+        self._wait_hint: list[bytes] | None = None
+
+    def is_blocking(self) -> bool:
+        return True
+
+    def on_wait_hint(self, wait_hint: list[bytes]) -> None:
+        self._wait_hint = wait_hint
 
     def is_withdrawn(self) -> bool:
         """Returns whether the blocking command has ended, its client has hung up, or this node has left its cluster."""
@@ -91,7 +100,7 @@ class _BlockedAttempt(SlotRequest):
     def succeed(self, replies: list[bytes]) -> None:
         """Passes the encoded reply, the only element of `replies`, to the blocking command unless that has ended."""
         if self._blocked.attempt is self:
-            self._blocked.on_reply(replies[0], self.wait_hint)
+            self._blocked.on_reply(replies[0], self._wait_hint)
 
     def fail(self, error: RaftCacheError) -> None:
         """Passes `error` to the blocking command unless that has ended."""

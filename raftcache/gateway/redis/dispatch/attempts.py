@@ -13,6 +13,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import Unavailable
+from raftcache.gateway.redis.dispatch.slot_request import Sender
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.request import Request
@@ -32,9 +33,9 @@ class Attempt:
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
         self.owner = owner
-        """The dispatcher's object to which the response belongs: a slot request, a group of puts or reads, or a write
-        queue that opens a session.
-        """
+        """The slot request to which the response belongs, or the write queue that opens a session."""
+        self.sender: Sender | None = None
+        """The sender that reads the node's reply to `request`, if the owner is a slot request."""
         self.shard = shard
         self.leader = leader
         """The node that led the shard when the attempt left; None while no leader is known."""

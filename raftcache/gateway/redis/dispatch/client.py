@@ -19,6 +19,7 @@ from raftcache.errors import DeadlineExpired, Overloaded, RaftCacheError
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, use_native_op
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import (
@@ -68,14 +69,9 @@ class _SingleKeyRequest(SlotRequest):
 
     def __init__(self, client: "RedisClient", call: CommandCall, pending: PendingReply) -> None:
         command = call.command
-        super().__init__(
-            client,
-            client.slot_queues,
-            call.slot_of(call.keys[0]),
-            [call.arguments],
-            command.native_op,
-            writes=command.writes,
-        )
+        slot = call.slot_of(call.keys[0])
+        super().__init__(client, client.slot_queues, slot, [call.arguments], LEADER_CALL_SENDER, writes=command.writes)
+        use_native_op(self, command.native_op)
         self.keys = call.keys
         self._client = client
         self._pending = pending

@@ -2,11 +2,8 @@
 most once.
 
 Rules of this file:
-- The requests of one event-loop iteration are submitted to the node as one list. Consecutive plain puts to a shard
-  become one `PutMany`. If that must wait for the cache of a client, they are sent again one by one.
-- A merged request of only plain puts is one `PutMany` too, and is retried as a whole, which keeps its order.
-- A merged request of only native reads is first sent as those reads, all at once, so that a follower can serve it. If
-  one fails, or their revisions show that they were served out of order, it is sent to the leader instead.
+- The requests of one event-loop iteration are submitted to the node as one list.
+- A request's `Sender` builds each attempt and reads its reply. This module routes, numbers and retries them all alike.
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
   *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
   client gets UNCERTAIN. A blocking command has no such deadline, because its element would be lost.
@@ -20,65 +17,45 @@ Rules of this file:
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
-    BatchTooLarge,
     Contended,
     DatabaseKindChanged,
     DeadlineExpired,
-    InvalidRequest,
     NamespaceNotFound,
     OutcomeUnknown,
     Overloaded,
-    PutResultsDiffer,
-    QuotaExceeded,
     RaftCacheError,
-    RecallPending,
     SessionExpired,
     SessionWindow,
     StorageFull,
     Unavailable,
     WrongShard,
 )
-from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
-from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
-from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
+from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
+from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.leader_call import (
     LeaderCall,
-    decode_leader_result,
     encode_leader_call,
 )
-from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
-from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
-from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
-from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in, slots_in
 from raftcache.statemachine.operations import (
-    DeleteKeys,
-    Failure,
-    GetResult,
-    KeyOperation,
     OpenSession,
-    Put,
-    PutMany,
-    PutManyResult,
     Requester,
     SessionResult,
     SessionStamp,
-    WriteResult,
-    result_bytes,
 )
-from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.time_budget import TimeBudget
 
 RETRY_DELAY_SECONDS: Final = 0.02
@@ -89,42 +66,14 @@ thousands of slots can wait for minutes.
 """
 
 
-class _PutGroup:
-    """Unconditional puts with consecutive sequence numbers and the same TTL and namespace, which are sent as one
-    `PutMany`.
-    """
-
-    def __init__(self, first: Put) -> None:
-        self.slot_requests: list[SlotRequest] = []
-        self.operation = PutMany([], [], first.ttl_ms, first.namespace)
-        self.size = 0
-
-
-class _ReadGroup:
-    """The pipelined reads of one client that were merged into one request, and are sent as separate native operations,
-    all at once. It collects their results.
-    """
-
-    def __init__(self, merged: SlotRequest, parts: list[SlotRequest]) -> None:
-        self.merged = merged
-        self.parts = parts
-        self.attempts: list[Attempt] = []
-        """The attempt of each read, in the order of `parts`."""
-        self.results: dict[Attempt, object] = {}
-
-
-class Dispatcher:
+class Dispatcher(SenderContext):
     """Sends the commands on keys of all Redis connections of a node to the shards' leaders, and retries them until
     their deadline. Each write gets a sequence number in a session with its shard, so that it applies at most once.
     """
 
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
+        super().__init__(services, tracker)
         env = services.env
-        self.tracker: Tracker = tracker
-        self._tracking: dict[ClientState, TrackingClient] = tracker.clients
-        """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
-        self._env = env
-        self._services = services
         self._gateway = env.gateway
         self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
@@ -144,11 +93,8 @@ class Dispatcher:
         self._requests: list[Request] = []
 
     def send(self, slot_request: SlotRequest) -> None:
-        """Queues Redis commands on one slot for sending to their shard. The request's `succeed` or `fail` is called in
-        a later event-loop iteration, by the deadline.
-        """
         self._due.append(slot_request)
-        self._env.schedule()
+        self.env.schedule()
 
     # --- Out ----------------------------------------------------------------------------------------------------------
 
@@ -175,12 +121,12 @@ class Dispatcher:
                 queue.opening = True
                 deadline_ns = queue.waiting[0].begun_ns + self._timeout_ns
                 opening = OpenSession(Requester(REDIS_SERVER))
-                self._submit(Request(queue, opening, SHARD_WIDE, deadline_ns, queue.shard), queue.shard, ANY_EPOCH)
+                self._begin_attempt(queue, queue.shard, Request(None, opening, SHARD_WIDE, deadline_ns, queue.shard))
             del self._nonempty_queues[queue]
             if queue.waiting:
                 self._nonempty_queues[queue] = None
             if len(queue.waiting) < waiting and self._nonempty_queues and self._budget.spent():
-                self._env.schedule()
+                self.env.schedule()
                 break
         if self._requests:
             requests, self._requests = self._requests, []
@@ -208,21 +154,21 @@ class Dispatcher:
             if place and slot_request.native_op is None and self._budget.spent():
                 # Only leader calls take long here, because they are encoded.
                 self._due = slot_requests[place:] + self._due
-                self._env.schedule()
+                self.env.schedule()
                 return
             slot_request.begun_ns = slot_request.begun_ns or self._now_ns
             if slot_request.session is not None:
-                self._send_attempt(slot_request, slot_request.session.shard)
+                self._send_attempt(slot_request, slot_request.sender)
                 continue
             if slot_request.timed_out:
                 self._fail(
                     slot_request, DeadlineExpired("the deadline passed while the command waited for other slots")
                 )
                 continue
-            slot_request.operation = slot_request.puts = None
+            slot_request.operation = None
             try:
                 if slot_request.client.namespace != name:
-                    self._env.node.require_engine()
+                    self.env.node.require_engine()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
                 _set_namespace(slot_request, namespace)
@@ -230,83 +176,28 @@ class Dispatcher:
                 shard = slot_request.shard = self._owners[slot_request.routed_slot]
                 if shard < 0:
                     raise Unavailable(f"this node knows no shard that owns slot {slot_request.routed_slot}")
-                self._prepare(slot_request)
+                while not slot_request.sender.prepare(slot_request, self._gateway.kv_limits):
+                    fall_back(slot_request)
                 if slot_request.client.is_busy_since(admitted_long_ago_ns):
                     slot_request.client.check_rights_again(slot_request.commands)
             except CommandError as error:
-                self._succeed(slot_request, [encode(error, slot_request.client.protocol)])
+                self.succeed(slot_request, [encode(error, slot_request.client.protocol)])
             except RaftCacheError as failure:
-                self._on_error(slot_request, failure)
+                self.on_error(slot_request, failure)
             else:
                 if slot_request.writes:
                     self._queue_write(slot_request, shard)
-                elif slot_request.parts is None or not self._send_reads(slot_request, slot_request.parts, shard):
-                    self._send_attempt(slot_request, shard)
-
-    def _prepare(self, slot_request: SlotRequest) -> None:
-        """Translates the request's Redis command into a single operation of the state machine, such as a `Put`, if it
-        has such a fast path, and checks the request's size.
-
-        Raises: `CommandError` or `RaftCacheError` if the command is invalid or too large.
-        """
-        if slot_request.packed_keys:
-            if len(slot_request.commands[0]) > ARGUMENTS_MAX:
-                raise BatchTooLarge(f"a transaction may delete at most {ARGUMENTS_MAX - 1} keys: split it")
-            deletes = DeleteKeys(slot_request.packed_keys, slot_request.namespace)
-            deletes.check(self._gateway.kv_limits)
-            slot_request.operation = deletes
-            return
-        if slot_request.native_op is None:
-            # Each command has at least one argument. This refuses a huge call before anything walks through it.
-            check_call_size(arguments=len(slot_request.commands))
-            if slot_request.parts is not None:
-                slot_request.puts = _as_puts(slot_request.parts, slot_request.namespace)
-            return
-        operation = slot_request.native_op.operation(slot_request.commands[0])
-        if operation is not None:
-            operation.namespace = slot_request.namespace  # type: ignore[misc] # a field of each subclass
-            # Key and value of a put have been checked, and `check` would hash the key again.
-            if slot_request.writes and type(operation) is not Put:
-                operation.check(self._gateway.kv_limits)
-            slot_request.operation = operation
-
-    def _send_reads(self, merged: SlotRequest, parts: list[SlotRequest], shard: ShardId) -> bool:
-        """Tries to send the read commands `parts`, of which the request `merged` consists, as one native operation
-        each, so that a follower can serve them. Returns False and sends nothing if a command has no native operation,
-        or if this was tried before and has failed.
-        """
-        if merged.reads_failed:
-            return False
-        operations: list[KeyOperation] = []
-        for part in parts:
-            operation = None if part.native_op is None else part.native_op.operation(part.commands[0])
-            if operation is None:
-                return False
-            operation.namespace = merged.namespace  # type: ignore[misc] # a field of each subclass
-            operations.append(operation)
-        group, deadline_ns = _ReadGroup(merged, parts), merged.begun_ns + self._timeout_ns
-        for place, each in enumerate(operations):
-            parts[place].operation = each
-            request = Request(group, each, merged.routed_slot, deadline_ns, shard, ordered=True)
-            group.attempts.append(self._submit(request, shard, merged.namespaces_epoch))
-        return True
+                else:
+                    self._send_attempt(slot_request, slot_request.sender)
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
         """Queues a write until it gets a sequence number, by which `shard` deduplicates its retries. Writes whose
         replies are always small have their own queue, so that large replies, which the shard must keep, do not hold
         them up.
         """
-        operation, limits = slot_request.operation, self._gateway.kv_limits
-        if slot_request.puts is not None:
-            slot_request.size, slot_request.small_reply = slot_request.puts.request_bytes(), True
-        elif operation is None:
-            slot_request.size, slot_request.small_reply = commands_memory(slot_request.commands), False
-        else:
-            slot_request.size = operation.request_bytes()
-            slot_request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
         queue = self._write_queues.get((shard, slot_request.small_reply))
         if queue is None:
-            queue = self._write_queues[shard, slot_request.small_reply] = WriteQueue(shard, limits)
+            queue = self._write_queues[shard, slot_request.small_reply] = WriteQueue(shard, self._gateway.kv_limits)
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
 
@@ -323,58 +214,43 @@ class Dispatcher:
         """Sends the writes that wait in `queue`, each with the next sequence number of `session` for deduplication,
         until the session has too many in flight. Consecutive unconditional puts are sent as one request.
         """
-        limits = self._gateway.kv_limits
-        puts: _PutGroup | None = None
+        bytes_max = self._gateway.kv_limits.value_bytes_max
+        group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
-            put = slot_request.operation
-            if not isinstance(put, Put) or not put.is_plain() or slot_request.awaits_recall:
-                self._send_puts(puts, session.shard)
-                puts = None
-                self._send_attempt(slot_request, session.shard)
-                continue
-            if (
-                puts is None
-                or put.ttl_ms != puts.operation.ttl_ms
-                or put.namespace != puts.operation.namespace
-                or slot_request.namespaces_epoch != puts.slot_requests[0].namespaces_epoch
-                or puts.size + slot_request.size > limits.value_bytes_max
-            ):
-                self._send_puts(puts, session.shard)
-                puts = _PutGroup(put)
-            puts.slot_requests.append(slot_request)
-            puts.operation.keys.append(put.key)
-            puts.operation.values.append(put.value)
-            puts.size += slot_request.size
-        self._send_puts(puts, session.shard)
+            put = slot_request.sender.groupable_put(slot_request)
+            if put is None:
+                self._send_group(group)
+                group = None
+                self._send_attempt(slot_request, slot_request.sender)
+            elif group is None or not group.maybe_add(slot_request, put, bytes_max):
+                self._send_group(group)
+                group = GroupedPuts()
+                group.maybe_add(slot_request, put, bytes_max)
+        self._send_group(group)
 
-    def _send_puts(self, puts: _PutGroup | None, shard: ShardId) -> None:
-        """Sends a group of puts to `shard` as one `PutMany`, or as a plain `Put` if there is only one. Does nothing for
-        None.
-        """
-        if puts is None:
+    def _send_group(self, group: GroupedPuts | None) -> None:
+        """Sends a group of puts, if there is one. A single put is cheaper by itself."""
+        if group is not None:
+            first = group.requests[0]
+            self._send_attempt(first, group if len(group.requests) > 1 else first.sender)
+
+    def _send_attempt(self, slot_request: SlotRequest, sender: Sender) -> None:
+        """Has `sender` send a routed request, for the first time or as a retry."""
+        if slot_request.is_withdrawn():
+            self._fail(slot_request, Unavailable("the client no longer waits"))
             return
-        first = puts.slot_requests[0]
-        if len(puts.slot_requests) == 1:
-            self._send_attempt(first, shard)
-            return
-        # `ordered` keeps the node from retrying: it would take `PutResultsDiffer` for a refusal without effect.
-        deadline_ns = first.begun_ns + self._timeout_ns
-        self._submit(
-            Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _session_stamp(first), ordered=True),
-            shard,
-            first.namespaces_epoch,
-        )
+        stamp = _session_stamp(slot_request)
+        slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
+        sender.send(self, slot_request, slot_request.begun_ns + self._timeout_ns, stamp)
 
-    def _submit(self, request: Request, shard: ShardId, namespaces_epoch: int) -> Attempt:
-        """Queues a request for `shard`, and starts tracking it as an `Attempt`, so that it is abandoned if the leader
-        changes or is silent. Returns the attempt.
+    def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
+        request.namespaces_epoch = slot_request.namespaces_epoch
+        self._begin_attempt(slot_request, slot_request.shard, request).sender = sender
 
-        It replaces `request.token`, which identifies the reply, with the attempt. The original token is kept in
-        `Attempt.owner`.
-        """
-        attempt = self._attempts.begin(request.token, shard, self._waited_ns(request.deadline_ns))
+    def _begin_attempt(self, owner: object, shard: ShardId, request: Request) -> Attempt:
+        """Queues `request` for the node, and returns the attempt that tracks it, which becomes its token."""
+        attempt = self._attempts.begin(owner, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
-        request.namespaces_epoch = namespaces_epoch
         self._requests.append(request)
         return attempt
 
@@ -382,68 +258,14 @@ class Dispatcher:
         """Returns how long a request with this deadline has been in progress."""
         return self._now_ns - (deadline_ns - self._timeout_ns)
 
-    def _send_attempt(self, slot_request: SlotRequest, shard: ShardId) -> None:
-        """Sends a request to `shard`, for the first time or as a retry. A command that was translated into one
-        operation of the state machine is submitted as that. Otherwise the Redis commands themselves go to the leader,
-        which runs them.
-        """
-        if slot_request.blocking and slot_request.is_withdrawn():
-            self._fail(slot_request, Unavailable("the client no longer waits"))
-            return
-        deadline_ns, stamp, client = (
-            slot_request.begun_ns + self._timeout_ns,
-            _session_stamp(slot_request),
-            slot_request.client,
-        )
-        slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
-        if slot_request.puts is not None:
-            self._submit(
-                Request(slot_request, slot_request.puts, SHARD_WIDE, deadline_ns, shard, stamp, ordered=True),
-                shard,
-                slot_request.namespaces_epoch,
-            )
-            return
-        if slot_request.operation is not None:
-            consistency = Consistency.LINEARIZABLE if slot_request.writes else client.consistency
-            if self._tracking and client in self._tracking:
-                # A stale read could return a value whose change has been reported already.
-                consistency = Consistency.LINEARIZABLE
-            self._submit(
-                Request(
-                    slot_request,
-                    slot_request.operation,
-                    slot_request.routed_slot,
-                    deadline_ns,
-                    shard,
-                    stamp,
-                    consistency,
-                ),
-                shard,
-                slot_request.namespaces_epoch,
-            )
-            return
-        expected = slot_request.watch_versions or []
-        call = LeaderCall(
-            shard,
-            slot_request.routed_slot,
-            slot_request.namespace,
-            slot_request.namespaces_epoch,
-            client.protocol,
-            deadline_ns,
-            slot_request.in_doubt,
-            stamp,
-            expected,
-            slot_request.commands,
-            hash((self._env.node_id, client.id)) & 0xFFFF_FFFF,
-            client.access.script_user,
-            client.access.script_rights,
-        )
+    def call_leader(self, slot_request: SlotRequest, call: LeaderCall) -> None:
+        shard, deadline_ns = call.shard, call.deadline_ns
         attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
         try:
-            if stamp is not None and self._env.node.require_engine().registry.is_gone(shard):
+            if call.stamp is not None and self.env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
             message = encode_leader_call(call, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
-            self._env.call_leader(shard, LEADER_CALL, message, partial(self._on_call_response, attempt), deadline_ns)
+            self.env.call_leader(shard, LEADER_CALL, message, partial(self._on_call_response, attempt), deadline_ns)
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
 
@@ -455,119 +277,19 @@ class Dispatcher:
         """
         for reply in replies:
             attempt: Attempt = reply.token
-            token, result = attempt.owner, reply.result
-            self._attempts.end(attempt, responded=not isinstance(result, RaftCacheError))
-            if isinstance(token, _PutGroup):
-                self._on_puts_reply(token.slot_requests, reply)
-            elif isinstance(token, _ReadGroup):
-                token.results[attempt] = result
-                if len(token.results) == len(token.attempts):
-                    self._on_reads_done(token)
-            elif isinstance(token, WriteQueue):
-                self._on_session_reply(token, reply)
+            owner, sender = attempt.owner, attempt.sender
+            self._attempts.end(attempt, responded=not isinstance(reply.result, RaftCacheError))
+            if sender is not None:
+                sender.on_reply(self, cast(SlotRequest, owner), reply)
             else:
-                assert isinstance(token, SlotRequest), f"{type(token).__name__} was never sent"
-                self._on_native_reply(token, reply)
-        self._env.schedule()
+                self._on_session_reply(cast(WriteQueue, owner), reply)
+        self.env.schedule()
 
-    def _on_native_reply(self, slot_request: SlotRequest, reply: Reply) -> None:
-        """Handles the reply to a Redis command that ran as one operation of the state machine, such as a `Get`: turns
-        the result into the command's Redis reply, or handles the error.
-        """
-        result = reply.result
-        if slot_request.puts is not None:
-            self._on_merged_puts_reply(slot_request, slot_request.puts, reply)
-            return
-        if isinstance(result, (Failure, RaftCacheError)):
-            self._on_error(slot_request, _error_of(reply))
-            return
-        if slot_request.writes and not slot_request.small_reply:
-            self._record_reply_size(slot_request, result_bytes(result))
-        operation = slot_request.operation
-        if isinstance(operation, DeleteKeys):
-            self._succeed(slot_request, _delete_replies(result))
-            return
-        assert slot_request.native_op is not None, "only native operations are submitted to the node"
-        assert operation is not None, "only native operations are submitted to the node"
-        self._env.stats.count_lookup(operation, result)
-        if self._tracking:
-            self._track_ttl(slot_request, result)
-        self._succeed(
-            slot_request, [encode(slot_request.native_op.reply(operation, result), slot_request.client.protocol)]
-        )
-
-    def _track_ttl(self, slot_request: SlotRequest, result: object) -> None:
-        """Tells CLIENT TRACKING when the request's key expires, if `result` is that of a read which has found a TTL."""
-        if isinstance(result, GetResult) and result.entry is not None and result.entry.ttl_ms:
-            self.tracker.on_ttl_read(slot_request.client, slot_request.commands, result.entry.ttl_ms)
-
-    def _record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
-        """Tells a write's queue that its reply had `size` bytes, so that the queue can adapt how many writes it has in
-        flight.
-        """
+    def record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
         if slot_request.session is not None:
             queue = self._write_queues.get((slot_request.session.shard, slot_request.small_reply))
             if queue is not None:
                 queue.record_reply_size(size)
-
-    def _on_reads_done(self, group: _ReadGroup) -> None:
-        """Replies to a group of pipelined reads that were sent as separate operations, once all have their results. If
-        one has failed, or their revisions show that they were served out of order, it sends the whole group to the
-        leader as one request instead.
-        """
-        results: list[GetResult] = []
-        for attempt in group.attempts:
-            result = group.results[attempt]
-            if not isinstance(result, GetResult) or (results and result.revision < results[-1].revision):
-                group.merged.reads_failed = True
-                self.send(group.merged)
-                return
-            results.append(result)
-        replies: list[bytes] = []
-        for place, part in enumerate(group.parts):
-            assert part.native_op is not None, "only native operations are submitted to the node"
-            assert isinstance(part.operation, KeyOperation), "only native operations are submitted to the node"
-            self._env.stats.count_lookup(part.operation, results[place])
-            if self._tracking:
-                self._track_ttl(part, results[place])
-            replies.append(encode(part.native_op.reply(part.operation, results[place]), part.client.protocol))
-        self._succeed(group.merged, replies)
-
-    def _on_puts_reply(self, slot_requests: list[SlotRequest], reply: Reply) -> None:
-        """Replies OK to each put of a `PutMany` that has succeeded. Otherwise it handles the error for each put."""
-        if isinstance(reply.result, PutManyResult) and not reply.result.refused:
-            replies = [OK]
-            for slot_request in slot_requests:
-                self._succeed(slot_request, replies)
-            return
-        error = failure_of(reply)
-        if error is None or isinstance(error, PutResultsDiffer):
-            error = OutcomeUnknown("the result of the write is not available")
-        for slot_request in slot_requests:
-            self._on_error(slot_request, error)
-
-    def _on_merged_puts_reply(self, merged: SlotRequest, puts: PutMany, reply: Reply) -> None:
-        """Handles the reply to pipelined SETs that were merged and sent as the one operation `puts`. If the puts had
-        different results, each is sent again alone under its own sequence number, so that the session returns its
-        result.
-        """
-        error, session, parts = failure_of(reply), merged.session, merged.parts
-        if isinstance(reply.result, PutManyResult) and not reply.result.refused:
-            self._succeed(merged, [OK] * len(puts.keys))
-        elif error is not None and not isinstance(error, PutResultsDiffer):
-            self._on_error(merged, error)
-        else:
-            assert session is not None, "puts in flight have no session"
-            assert parts is not None, "only a merged request has puts"
-            session.in_flight_bytes -= merged.size
-            for place, part in enumerate(parts):
-                part.operation = Put(puts.keys[place], puts.values[place], ttl_ms=puts.ttl_ms, namespace=puts.namespace)
-                part.namespace, part.routed_slot, part.begun_ns = merged.namespace, merged.routed_slot, merged.begun_ns
-                part.session, part.sequence, part.size = session, merged.sequence + place, 0
-                part.shard, part.namespaces_epoch = merged.shard, merged.namespaces_epoch
-                part.small_reply = part.in_doubt = True
-            merged.owner.requeue_unmerged(parts)
-            merged.owner.on_finished(merged.slot)
 
     def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
         """Handles a shard's reply to the opening of a session, which deduplicates retried writes. It gives the session
@@ -577,11 +299,11 @@ class Dispatcher:
         if isinstance(reply.result, SessionResult):
             queue.session = GatewaySession(queue.shard, reply.result.session)
             return
-        error = _error_of(reply)
+        error = error_in(reply)
         if not error.definite:
             error = Unavailable(f"shard {queue.shard} did not respond")
         while queue.waiting:
-            self._on_error(queue.waiting.popleft(), error)
+            self.on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
         """Gives up waiting for the response to Redis commands that were sent to a shard's leader, because the leader
@@ -592,75 +314,28 @@ class Dispatcher:
         )
 
     def _on_call_response(self, attempt: Attempt, response: bytes | RaftCacheError) -> None:
-        """Handles the leader's response to the commands that it was sent: completes the request, and publishes its
-        scripts' messages, or handles the error. A response to an abandoned attempt is ignored.
-        """
+        """Handles the response to a leader call, unless its attempt was abandoned."""
         slot_request = attempt.owner
         assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is not a slot request"
         if not self._attempts.end(attempt, responded=isinstance(response, bytes)):
             return
-        self._env.schedule()
+        self.env.schedule()
         if not isinstance(response, bytes):
-            self._on_error(slot_request, response)
+            self.on_error(slot_request, response)
             return
-        self._record_reply_size(slot_request, len(response))
-        result = decode_leader_result(response)
-        if result.refusal:
-            slot_request.in_doubt = False
-            self._fail(slot_request, refusal(result.refusal))
-            return
-        self._env.stats.count_lookups(slot_request.namespace, hits=result.hits, misses=result.misses)
-        if result.forbidden:
-            self._gateway.authorizer.deny(slot_request.client.connection.login, "redis.eval", result.forbidden)
-        if result.messages:
-            self._services.pubsub.publish_in_background(result.messages)
-        if self._tracking and result.ttl_ms:
-            self.tracker.on_ttl_read(slot_request.client, slot_request.commands, result.ttl_ms)
-        slot_request.wait_hint = result.wait_hint
-        self._succeed(slot_request, result.replies)
+        cast(LeaderCallSender, slot_request.sender).on_response(self, slot_request, response)
 
-    def _on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
-        """Handles a request whose attempt has failed with `error`: retries it, or fails it for good. A write that may
-        have taken effect keeps its sequence number, so that the retry is deduplicated; any other releases it.
-
-        A command whose translation into one operation the shard found invalid is sent again as a Redis command, which
-        produces Redis' own error text.
-        """
-        session, native = slot_request.session, slot_request.operation is not None
+    def on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        session = slot_request.session
         if session is not None:
-            queue = self._write_queues.get((session.shard, slot_request.small_reply))
-            if isinstance(error, SessionExpired) and queue is not None and queue.session is session:
-                queue.session = None
-            if isinstance(error, SessionWindow) and not slot_request.small_reply:
-                self._record_reply_size(slot_request, self._gateway.kv_limits.session_reply_bytes_max)
-            if not error.definite:
-                slot_request.in_doubt = True
-            elif isinstance(error, WrongShard):
-                # The closed shard has no result under this number, and accepts no write any more.
-                slot_request.in_doubt = False
-            elif (native or slot_request.puts is not None) and isinstance(
-                error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)
-            ):
-                # The session stores these errors as results, so every attempt is refused alike.
-                slot_request.in_doubt = False
-            elif slot_request.blocking and isinstance(error, (QuotaExceeded, NamespaceNotFound)):
-                # A leader call that is repeated gets these errors only as its result in the session.
-                slot_request.in_doubt = False
-            elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
-                # Later replies have filled the session. Only an acknowledgement beyond this number frees space, and
-                # that also bars the number for good.
-                slot_request.in_doubt = False
-            if not slot_request.in_doubt:
-                _release_sequence(slot_request)
-        slot_request.awaits_recall |= isinstance(error, RecallPending)
+            self._on_write_error(slot_request, session, error)
         if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
-            error = self._services.refresh_database(slot_request.client)
-        if native and slot_request.native_op is not None and isinstance(error, InvalidRequest):
-            slot_request.native_op = None
+            error = self.services.refresh_database(slot_request.client)
+        if not slot_request.in_doubt and slot_request.sender.on_refused(slot_request, error):
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
             self._fail(slot_request, error)
-        elif slot_request.blocking:
+        elif slot_request.is_blocking():
             slot_request.begun_ns = self._gateway.clock.monotonic_ns()
             self._back_off(slot_request)
         elif self._gateway.clock.monotonic_ns() >= slot_request.begun_ns + self._timeout_ns:
@@ -674,6 +349,27 @@ class Dispatcher:
         else:
             self._back_off(slot_request)
 
+    def _on_write_error(self, slot_request: SlotRequest, session: GatewaySession, error: RaftCacheError) -> None:
+        """Decides whether a write is in doubt after `error`, and releases its sequence number if not."""
+        queue = self._write_queues.get((session.shard, slot_request.small_reply))
+        if isinstance(error, SessionExpired) and queue is not None and queue.session is session:
+            queue.session = None
+        if isinstance(error, SessionWindow) and not slot_request.small_reply:
+            self.record_reply_size(slot_request, self._gateway.kv_limits.session_reply_bytes_max)
+        if not error.definite:
+            slot_request.in_doubt = True
+        elif isinstance(error, WrongShard):
+            # The closed shard has no result under this number, and accepts no write any more.
+            slot_request.in_doubt = False
+        elif slot_request.sender.is_session_result(slot_request, error):
+            slot_request.in_doubt = False
+        elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
+            # Later replies have filled the session. Only an acknowledgement beyond this number frees space, and
+            # that also bars the number for good.
+            slot_request.in_doubt = False
+        if not slot_request.in_doubt:
+            session.release_sequence(slot_request)
+
     def _has_new_owner(self, slot_request: SlotRequest) -> bool:
         """Returns whether this node knows that a split has moved the request's slot since the request was routed."""
         return self._gateway.routes.slot_owners()[slot_request.routed_slot] != slot_request.shard
@@ -681,21 +377,18 @@ class Dispatcher:
     def _back_off(self, slot_request: SlotRequest) -> None:
         """Sends a request again after `RETRY_DELAY_SECONDS`."""
         if not self._backing_off:
-            self._env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
+            self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
         self._backing_off.append(slot_request)
 
     def _end_backoff(self) -> None:
         """Makes the requests whose retry delay is over due for their next attempt."""
         self._due += self._backing_off
         self._backing_off = []
-        self._env.schedule()
+        self.env.schedule()
 
-    def _succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
-        """Completes a request with the encoded `replies` of its commands, releases its sequence number if it is a
-        write, and lets the client's next request for that slot start.
-        """
+    def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
         _release_sequence(slot_request)
-        if self._tracking and slot_request.writes:
+        if self.tracking and slot_request.writes:
             self.tracker.on_written(slot_request.client, slot_request.commands, replies)
         slot_request.succeed(replies)
         slot_request.owner.on_finished(slot_request.slot)
@@ -703,37 +396,10 @@ class Dispatcher:
     def _fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""
         _release_sequence(slot_request)
-        if self._tracking and slot_request.writes:
+        if self.tracking and slot_request.writes:
             self.tracker.on_written(slot_request.client, slot_request.commands, [])
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
         slot_request.owner.on_finished(slot_request.slot)
-
-
-def _as_puts(parts: list[SlotRequest], namespace: int) -> PutMany | None:
-    """Returns the requests `parts` as one operation in `namespace`, or None unless all are unconditional puts with the
-    same TTL.
-    """
-    puts = PutMany([], [], 0, namespace)
-    for part in parts:
-        if part.native_op is None or not part.writes:
-            return None
-        try:
-            put = part.native_op.operation(part.commands[0])
-        except CommandError:
-            return None
-        if not isinstance(put, Put) or not put.is_plain() or (puts.keys and put.ttl_ms != puts.ttl_ms):
-            return None
-        puts.ttl_ms = put.ttl_ms
-        puts.keys.append(put.key)
-        puts.values.append(put.value)
-    return puts
-
-
-def _delete_replies(result: object) -> list[bytes]:
-    """Returns the encoded reply of the DEL of each key, given the `result` of the `DeleteKeys` that stood for them."""
-    assert isinstance(result, WriteResult), type(result)
-    assert result.previous is not None, "the result does not say which keys have existed"
-    return [b":1\r\n" if existed else b":0\r\n" for existed in result.previous.value]
 
 
 def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
@@ -754,12 +420,12 @@ def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     """Returns whether a request whose attempt failed with `error` should be sent again."""
-    if isinstance(error, DatabaseKindChanged) or (slot_request.blocking and not slot_request.in_doubt):
+    if isinstance(error, DatabaseKindChanged) or (slot_request.is_blocking() and not slot_request.in_doubt):
         return False
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt
     if isinstance(error, Contended):
-        return slot_request.in_doubt or slot_request.parts is None
+        return slot_request.in_doubt or not slot_request.is_merged()
     if isinstance(error, (StorageFull, Overloaded)):
         return slot_request.in_doubt
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))
@@ -781,10 +447,3 @@ def _release_sequence(slot_request: SlotRequest) -> None:
     """
     if slot_request.session is not None:
         slot_request.session.release_sequence(slot_request)
-
-
-def _error_of(reply: Reply) -> RaftCacheError:
-    """Returns the error that `reply` carries. The reply must be a failure."""
-    error = failure_of(reply)
-    assert error is not None, f"{type(reply.result).__name__} is not an error"
-    return error

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.errors import DatabaseKindChanged, OutcomeUnknown, RaftCacheError
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, BulkDelete, LeaderCallSender, use_native_op
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
@@ -36,7 +37,7 @@ class _SlotPart(SlotRequest):
     """
 
     def __init__(self, parent: "MultiSlotRequest", client: ClientState, queues: SlotQueues, slot: Slot) -> None:
-        super().__init__(client, queues, slot, [], None, writes=False)
+        super().__init__(client, queues, slot, [], LEADER_CALL_SENDER, writes=False)
         self.parent = parent
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
@@ -53,7 +54,7 @@ class _SlotPart(SlotRequest):
             joined.append(arguments[1])
             yield
         yield from clear_in_steps(self.commands)
-        self.commands, self.packed_keys, self.unmergeable = [joined], bytes(packed), True
+        self.commands, self.sender, self.unmergeable = [joined], BulkDelete(bytes(packed)), True
         return None
 
     def succeed(self, replies: list[bytes]) -> None:
@@ -128,8 +129,9 @@ class MultiSlotRequest:
                 part.keys = self._calls[0].keys
             elif is_alone:
                 self._is_divisible = not part.writes
-            part.watch_versions, part.unmergeable = watch_versions, bool(watch_versions)
-            if part.slot == WHOLE_DATABASE and len(part.commands) > DELETED_IN_ONE_STEP_MAX:
+            if watch_versions:
+                part.sender, part.unmergeable = LeaderCallSender(watch_versions), True
+            elif part.slot == WHOLE_DATABASE and len(part.commands) > DELETED_IN_ONE_STEP_MAX:
                 yield from part.pack_deleted_keys()
             self._queues.add(part)
             yield
@@ -153,7 +155,7 @@ class MultiSlotRequest:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)
             self._charge(SLOT_OVERHEAD_BYTES)
         self._charge(PIECE_OVERHEAD_BYTES)
-        part.native_op = None if part.commands else command.native_op
+        use_native_op(part, None if part.commands else command.native_op)
         part.writes = part.writes or command.writes
         part.commands.append(arguments)
         part.positions.append(len(self._pieces))

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts, MergedReads
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.limits import command_memory, commands_memory
@@ -40,10 +41,15 @@ class _MergedRequest(SlotRequest):
 
     def __init__(self, queues: "SlotQueues", parts: list[SlotRequest]) -> None:
         commands = [command for part in parts for command in part.commands]
-        super().__init__(
-            parts[0].client, queues, parts[0].slot, commands, None, writes=any(part.writes for part in parts)
-        )
-        self.parts = self._parts = parts
+        writes = any(part.writes for part in parts)
+        sender = LEADER_CALL_SENDER
+        if parts[0].native_op is not None:
+            sender = MergedPuts(parts) if writes else MergedReads(parts)
+        super().__init__(parts[0].client, queues, parts[0].slot, commands, sender, writes=writes)
+        self._parts = parts
+
+    def is_merged(self) -> bool:
+        return True
 
     def succeed(self, replies: list[bytes]) -> None:
         """Splits the replies of the combined request, and gives each original request those of its own commands."""

@@ -2,14 +2,21 @@
 writes among them.
 
 A slot request holds commands of one client on one slot that take effect together. It waits in the client's
-`SlotQueues`, and the `Dispatcher` then sends it.
+`SlotQueues`, and the `Dispatcher` then sends it by its `Sender`.
 """
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.gateway.redis.execution.command_table import NativeOp
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import ShardId, Slot
-from raftcache.statemachine.operations import DeleteKeys, KeyOperation, PutMany
+from raftcache.shard.request import Reply, Request
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 
 
 class GatewaySession:
@@ -30,10 +37,10 @@ class GatewaySession:
 
     def assign_sequence(self, request: "SlotRequest") -> None:
         """Gives the write `request` the session's next sequence number, by which the shard recognises its retries, and
-        counts its bytes as in flight. A request with `puts` takes a number for each.
+        counts its bytes as in flight. Merged puts take a number each.
         """
         request.session, request.sequence = self, self.next_sequence
-        self.next_sequence += request.sequence_count()
+        self.next_sequence += request.sender.sequence_count()
         self.in_flight_bytes += request.size
 
     def release_sequence(self, request: "SlotRequest") -> None:
@@ -42,7 +49,7 @@ class GatewaySession:
         """
         sequence, request.session = request.sequence, None
         self.in_flight_bytes -= request.size
-        count = request.sequence_count()
+        count = request.sender.sequence_count()
         if sequence != self.first_unacked:
             for each in range(sequence, sequence + count):
                 self._released.add(each)
@@ -89,7 +96,7 @@ class SlotRequest:
         owner: RequestOwner,
         slot: Slot,
         commands: list[list[bytes]],
-        native_op: NativeOp | None,
+        sender: "Sender",
         *,
         writes: bool,
     ) -> None:
@@ -99,31 +106,20 @@ class SlotRequest:
         """The slot of the commands' keys, or `WHOLE_DATABASE` if the database is pinned."""
         self.commands = commands
         """The arguments of each command, with its name first."""
-        self.native_op = native_op
+        self.sender = sender
+        self.native_op: NativeOp | None = None
         """How to run the request as one native operation. Only a request with a single command can have this."""
         self.writes = writes
         self.keys: list[bytes] | None = None
         """The keys, if the request is a single command. It may go on after a conversion if they still share a slot."""
-        self.watch_versions: list[bytes] | None = None
-        """The version tags of the keys that the transaction has watched, if any. They become
-        `LeaderCall.watch_versions`.
-        """
-        self.packed_keys = b""
-        """The keys of a DEL that is sent as a `DeleteKeys` operation, in its format. Each gets a reply of its own."""
         self.unmergeable = False
         """Whether the request must be sent by itself, and not merged with other requests for its slot."""
-        self.parts: list[SlotRequest] | None = None
-        """The queued requests of which this one consists, and which could also run one by one, or None."""
         self.timed_out = False
         """Whether the request must fail without being sent, because another request of its client has reached its
         deadline.
         """
-        self.blocking = False
-        """Whether the request is an attempt of a blocking command such as BLPOP. It is then repeated only while it is
-        in doubt, but beyond its deadline, until it `is_withdrawn`.
-        """
 
-        # The dispatcher sets these.
+        # The dispatcher and the sender set these.
         self.begun_ns = 0
         self.namespace = 0
         self.namespaces_epoch = 0
@@ -131,19 +127,9 @@ class SlotRequest:
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
         self.shard = ShardId(-1)
-        """The shard that owned `routed_slot` when the request was last routed."""
-        self.operation: KeyOperation | DeleteKeys | None = None
-        """The native operation that was built from `native_op` or `packed_keys`, or None if the commands are sent to
-        the leader as a `LeaderCall`.
-        """
-        self.puts: PutMany | None = None
-        """The operation that is sent instead of a `LeaderCall` if all `parts` are unconditional puts, or None."""
-        self.awaits_recall = False
-        """Whether the write was refused because a client caches its key, or that of a put which was sent with it."""
-        self.reads_failed = False
-        """Whether sending `parts` as separate native reads has failed, so that the request must be sent as a
-        `LeaderCall`.
-        """
+        """The shard that owned `routed_slot` when the request was last routed. `session` is with this shard."""
+        self.operation: KeyOperation | None = None
+        """The operation that was built from `native_op` when the request was last routed, or None."""
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False
@@ -154,18 +140,38 @@ class SlotRequest:
         """Whether the last attempt had the session's lowest unacknowledged sequence number."""
         self.in_doubt = False
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
-        self.wait_hint: list[bytes] | None = None
-        """If a blocking read such as XREAD has found nothing, this has the shard's revision at that time, and then the
-        last arguments with which to repeat the read. It is None until the leader has responded.
-        """
 
-    def is_withdrawn(self) -> bool:
-        """Returns whether a `blocking` request must not be sent, or not again, because nobody would get its reply."""
+    def continue_in_doubt_as(self, parts: list["SlotRequest"]) -> None:
+        """Replaces this write in flight by its `parts`, which take one of its sequence numbers each. They are in doubt,
+        and are sent again one by one, before any later request for the slot.
+        """
+        session = self.session
+        assert session is not None, "a write in flight has no session"
+        session.in_flight_bytes -= self.size
+        for position, part in enumerate(parts):
+            part.namespace, part.routed_slot, part.begun_ns = self.namespace, self.routed_slot, self.begun_ns
+            part.session, part.sequence, part.size = session, self.sequence + position, 0
+            part.shard, part.namespaces_epoch = self.shard, self.namespaces_epoch
+            part.small_reply, part.in_doubt = self.small_reply, True
+        self.owner.requeue_unmerged(parts)
+        self.owner.on_finished(self.slot)
+
+    def is_merged(self) -> bool:
+        """Returns whether the request consists of others, which run one by one if it is refused."""
         return False
 
-    def sequence_count(self) -> int:
-        """Returns how many consecutive sequence numbers the write takes in its session."""
-        return 1 if self.puts is None else len(self.puts.keys)
+    def is_blocking(self) -> bool:
+        """Returns whether the request is an attempt of a blocking command such as BLPOP. It is then repeated only while
+        it is in doubt, but beyond its deadline, until it `is_withdrawn`.
+        """
+        return False
+
+    def is_withdrawn(self) -> bool:
+        """Returns whether the request must not be sent, or not again, because nobody would get its reply."""
+        return False
+
+    def on_wait_hint(self, wait_hint: list[bytes]) -> None:
+        """Receives `LeaderResult.wait_hint` before the replies, if a read such as XREAD has found nothing."""
 
     def succeed(self, replies: list[bytes]) -> None:
         """Receives the encoded reply of each of the request's commands, in order."""
@@ -173,4 +179,79 @@ class SlotRequest:
 
     def fail(self, error: RaftCacheError) -> None:
         """Receives the error with which the whole request has failed. There will be no replies."""
+        raise NotImplementedError
+
+
+class Sender:
+    """One way in which a slot request travels to its shard. The module `senders` has them all."""
+
+    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+        """Translates the commands for `request.namespace`, and sets `size` and `small_reply` of a write. Returns False
+        if this sender cannot express them. It is called before each attempt, except for a write in doubt.
+
+        Raises: `CommandError` or `RaftCacheError` if a command is invalid or too large.
+        """
+        raise NotImplementedError
+
+    def sequence_count(self) -> int:
+        """Returns how many consecutive sequence numbers a write takes in its session."""
+        return 1
+
+    def groupable_put(self, request: SlotRequest) -> Put | None:
+        """Returns the request's put if it may travel with those of other requests, and otherwise None."""
+        return None
+
+    def send(
+        self, context: "SenderContext", request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None
+    ) -> None:
+        """Sends one attempt to `request.shard`. A read has no `stamp`."""
+        raise NotImplementedError
+
+    def on_reply(self, context: "SenderContext", request: SlotRequest, reply: Reply) -> None:
+        """Reads the reply to what it has passed to `SenderContext.submit`, and reports the outcome to `context`."""
+        raise NotImplementedError
+
+    def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
+        """Returns whether the session stores `error` as the write's result, so that every attempt is refused alike."""
+        return isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound))
+
+    def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
+        """May give another sender to a request that has failed without effect. Returns whether that avoids `error`, so
+        that the request must be sent again at once.
+        """
+        return False
+
+
+class SenderContext:
+    """The side of the `Dispatcher` that senders use. It is a base class for the same reason as `RequestOwner`."""
+
+    def __init__(self, services: RedisServices, tracker: Tracker) -> None:
+        self.services = services
+        self.env: RedisEnv = services.env
+        self.tracker: Tracker = tracker
+        self.tracking: dict[ClientState, TrackingClient] = tracker.clients
+        """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
+
+    def send(self, slot_request: SlotRequest) -> None:
+        """Queues a request. Its `succeed` or `fail` is called in a later event-loop iteration, by the deadline."""
+        raise NotImplementedError
+
+    def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
+        """Sets the token of `request`, and queues it for the node. Its reply goes to `sender`."""
+        raise NotImplementedError
+
+    def call_leader(self, slot_request: SlotRequest, call: LeaderCall) -> None:
+        """Sends `call` to its shard's leader. A response goes to the request's sender, and an error to `on_error`."""
+        raise NotImplementedError
+
+    def record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
+        """Tells a write's queue that its reply had `size` bytes, so that it can adapt how many writes are in flight."""
+        raise NotImplementedError
+
+    def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
+        """Completes a request with the encoded `replies` of its commands, and lets the next for its slot start."""
+        raise NotImplementedError
+
+    def on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        """Retries a request whose attempt has failed with `error`, or fails it for good."""
         raise NotImplementedError

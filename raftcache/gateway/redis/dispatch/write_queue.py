@@ -55,7 +55,7 @@ class WriteQueue:
         unacknowledged, limits = session.next_sequence - session.first_unacked, self._limits
         if (
             not self.waiting
-            or (unacknowledged and unacknowledged + self.waiting[0].sequence_count() > limits.session_window)
+            or (unacknowledged and unacknowledged + self.waiting[0].sender.sequence_count() > limits.session_window)
             or unacknowledged * self._reply_bytes >= limits.session_reply_bytes_max
             or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
         ):

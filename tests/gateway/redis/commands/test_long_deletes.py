@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.gateway.redis.dispatch import dispatcher
+from raftcache.gateway.redis.dispatch import senders
 from raftcache.gateway.redis.dispatch.multi_slot import PIECE_OVERHEAD_BYTES
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.ids import Slot
@@ -152,7 +152,7 @@ def test_a_leader_that_dies_in_the_middle_loses_nothing() -> None:
 @pytest.mark.interpreted
 def test_a_transaction_deletes_no_more_keys_than_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rights and the replies of all keys are handled in one step, so short names must not allow any number."""
-    monkeypatch.setattr(dispatcher, "ARGUMENTS_MAX", 1 + len(KEYS))
+    monkeypatch.setattr(senders, "ARGUMENTS_MAX", 1 + len(KEYS))
     servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes.lead())
     fill(wire)

@@ -1,0 +1,410 @@
+"""The ways in which a slot request travels to its shard. Each is a `Sender`, which builds the request and reads the
+reply.
+
+    NativeSender        one command with a fast path         one operation, such as a `Put`
+    GroupedPuts         plain puts of several requests       one `PutMany`
+    MergedPuts          a merged request of plain puts       one `PutMany`
+    MergedReads         a merged request of native reads     one operation for each
+    BulkDelete          many DELs in a pinned database       one `DeleteKeys`
+    LeaderCallSender    any commands                         a `LeaderCall`
+
+Rules of this file:
+- Whoever makes a request chooses its sender. If that cannot express the commands, the request falls back to a leader
+  call for good.
+- A write keeps its sender while it holds a sequence number, so that every attempt means the same to its session.
+- Single commands share their senders, which therefore cost no allocation.
+"""
+
+from typing import Final
+
+from raftcache.errors import (
+    BatchTooLarge,
+    InvalidRequest,
+    NamespaceNotFound,
+    OutcomeUnknown,
+    PutResultsDiffer,
+    QuotaExceeded,
+    RaftCacheError,
+    RecallPending,
+)
+from raftcache.gateway.gateway import failure_of
+from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
+from raftcache.gateway.redis.execution.command_table import NativeOp
+from raftcache.gateway.redis.execution.leader_call import LeaderCall, decode_leader_result
+from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
+from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
+from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import (
+    DeleteKeys,
+    Failure,
+    GetResult,
+    KeyOperation,
+    Operation,
+    Put,
+    PutMany,
+    PutManyResult,
+    Result,
+    SessionStamp,
+    WriteResult,
+    result_bytes,
+)
+
+
+class NativeSender(Sender):
+    """Sends one command as the operation that `SlotRequest.native_op` builds."""
+
+    def __init__(self, *, may_group: bool) -> None:
+        self._may_group = may_group
+
+    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+        operation = _native_operation(request, request.namespace)
+        if operation is None:
+            return False
+        if request.writes:
+            # Key and value of a put have been checked, and `check` would hash the key again.
+            if type(operation) is not Put:
+                operation.check(limits)
+            _measure(request, operation, limits)
+        request.operation = operation
+        return True
+
+    def groupable_put(self, request: SlotRequest) -> Put | None:
+        return _plain_put(request.operation) if self._may_group else None
+
+    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+        operation, client = request.operation, request.client
+        assert operation is not None, "the request is not prepared"
+        consistency = Consistency.LINEARIZABLE if request.writes else client.consistency
+        if context.tracking and client in context.tracking:
+            # A stale read could return a value whose change has been reported already.
+            consistency = Consistency.LINEARIZABLE
+        built = Request(None, operation, request.routed_slot, deadline_ns, request.shard, stamp, consistency)
+        context.submit(self, request, built)
+
+    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
+        result = reply.result
+        if isinstance(result, (Failure, RaftCacheError)):
+            context.on_error(request, error_in(reply))
+            return
+        if request.writes and not request.small_reply:
+            context.record_reply_size(request, result_bytes(result))
+        context.succeed(request, [_native_reply(context, request, result)])
+
+    def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
+        if isinstance(error, RecallPending):
+            # A client caches this key, or that of another put of its group. The others must not wait for that.
+            request.sender = _UNGROUPED_SENDER
+        elif isinstance(error, InvalidRequest) and request.operation is not None:
+            # The command's general implementation produces Redis' own error text.
+            fall_back(request)
+            return True
+        return False
+
+
+class _PutManySender(Sender):
+    """Sends plain puts with the same TTL and namespace as one `PutMany`. They have consecutive sequence numbers."""
+
+    def __init__(self) -> None:
+        self._puts = PutMany([], [], 0, 0)
+
+    def _maybe_append(self, put: Put) -> bool:
+        """Appends a plain put unless its TTL or namespace differs from the others', and returns whether it did."""
+        puts = self._puts
+        if not puts.keys:
+            puts.ttl_ms, puts.namespace = put.ttl_ms, put.namespace
+        elif put.ttl_ms != puts.ttl_ms or put.namespace != puts.namespace:
+            return False
+        puts.keys.append(put.key)
+        puts.values.append(put.value)
+        return True
+
+    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+        # `ordered` keeps the node from retrying: it would take `PutResultsDiffer` for a refusal without effect.
+        built = Request(None, self._puts, SHARD_WIDE, deadline_ns, request.shard, stamp, ordered=True)
+        context.submit(self, request, built)
+
+    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
+        result = reply.result
+        if isinstance(result, PutManyResult) and not result.refused:
+            self._on_applied(context, request)
+        else:
+            error = failure_of(reply)
+            self._on_failed(context, request, None if isinstance(error, PutResultsDiffer) else error)
+
+    def _on_applied(self, context: SenderContext, request: SlotRequest) -> None:
+        """Replies OK to every put."""
+        raise NotImplementedError
+
+    def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
+        """Handles the error of all puts. None means that their results differ: each must then be sent again under its
+        own sequence number, so that the session returns its result.
+        """
+        raise NotImplementedError
+
+
+class GroupedPuts(_PutManySender):
+    """Sends the puts of several requests that leave a write queue together. It lasts for one attempt, which has the
+    deadline and the stamp of the first request. Each request keeps its own sender for retries.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.requests: list[SlotRequest] = []
+        self._size = 0
+
+    def maybe_add(self, request: SlotRequest, put: Put, bytes_max: int) -> bool:
+        """Adds `request` with its `put` if it fits the group, and returns whether it did. The first always fits."""
+        if self.requests and (
+            request.namespaces_epoch != self.requests[0].namespaces_epoch or self._size + request.size > bytes_max
+        ):
+            return False
+        if not self._maybe_append(put):
+            return False
+        self.requests.append(request)
+        self._size += request.size
+        return True
+
+    def _on_applied(self, context: SenderContext, request: SlotRequest) -> None:
+        replies = [OK]
+        for each in self.requests:
+            context.succeed(each, replies)
+
+    def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
+        for each in self.requests:
+            context.on_error(each, error or OutcomeUnknown("the result of the write is not available"))
+
+
+class MergedPuts(_PutManySender):
+    """Sends a merged request whose `parts` are all plain puts. It is retried as a whole, which keeps their order."""
+
+    def __init__(self, parts: list[SlotRequest]) -> None:
+        super().__init__()
+        self._parts = parts
+
+    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+        if self._puts.keys:
+            # The node may still hold the operation of the previous attempt.
+            self._puts = PutMany([], [], 0, 0)
+        for part in self._parts:
+            put = _plain_put(_part_operation(part, request.namespace)) if part.writes else None
+            if put is None or not self._maybe_append(put):
+                return False
+        request.size, request.small_reply = self._puts.request_bytes(), True
+        return True
+
+    def sequence_count(self) -> int:
+        return len(self._parts)
+
+    def _on_applied(self, context: SenderContext, request: SlotRequest) -> None:
+        context.succeed(request, [OK] * len(self._parts))
+
+    def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
+        if error is not None:
+            context.on_error(request, error)
+            return
+        for part in self._parts:
+            part.operation = _native_operation(part, request.namespace)
+        request.continue_in_doubt_as(self._parts)
+
+
+class MergedReads(Sender):
+    """Sends the `parts` of a merged request as native reads, all at once, so that a follower can serve them. If one
+    fails, or their revisions show that they were served out of order, the request falls back.
+    """
+
+    def __init__(self, parts: list[SlotRequest]) -> None:
+        self._parts = parts
+        self._tokens: list[object] = []
+        """The token of each read in flight, in the order of the parts."""
+        self._results: dict[object, object] = {}
+
+    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+        for part in self._parts:
+            operation = _part_operation(part, request.namespace)
+            if operation is None:
+                return False
+            part.operation = operation
+        return True
+
+    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+        for part in self._parts:
+            assert part.operation is not None, "the request is not prepared"
+            built = Request(None, part.operation, request.routed_slot, deadline_ns, request.shard, ordered=True)
+            context.submit(self, request, built)
+            self._tokens.append(built.token)
+
+    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
+        self._results[reply.token] = reply.result
+        if len(self._results) < len(self._parts):
+            return
+        results = self._results_in_order()
+        # The tokens refer to this sender, and the cycle would be left to the garbage collector.
+        self._tokens.clear()
+        self._results.clear()
+        if results is None:
+            fall_back(request)
+            context.send(request)
+        else:
+            context.succeed(request, [_native_reply(context, part, results[at]) for at, part in enumerate(self._parts)])
+
+    def _results_in_order(self) -> list[GetResult] | None:
+        """Returns the result of each read, or None if one has failed or has overtaken another."""
+        results: list[GetResult] = []
+        for token in self._tokens:
+            result = self._results[token]
+            if not isinstance(result, GetResult) or (results and result.revision < results[-1].revision):
+                return None
+            results.append(result)
+        return results
+
+
+class BulkDelete(Sender):
+    """Sends a DEL as a `DeleteKeys` of `packed_keys`. Each key gets a reply of its own."""
+
+    def __init__(self, packed_keys: bytes) -> None:
+        self._packed_keys = packed_keys
+
+    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+        if len(request.commands[0]) > ARGUMENTS_MAX:
+            raise BatchTooLarge(f"a transaction may delete at most {ARGUMENTS_MAX - 1} keys: split it")
+        deletes = DeleteKeys(self._packed_keys, request.namespace)
+        deletes.check(limits)
+        _measure(request, deletes, limits)
+        return True
+
+    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+        deletes = DeleteKeys(self._packed_keys, request.namespace)
+        context.submit(self, request, Request(None, deletes, request.routed_slot, deadline_ns, request.shard, stamp))
+
+    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
+        result = reply.result
+        if not isinstance(result, WriteResult):
+            context.on_error(request, error_in(reply))
+            return
+        if not request.small_reply:
+            context.record_reply_size(request, result_bytes(result))
+        assert result.previous is not None, "the result does not say which keys have existed"
+        context.succeed(request, [b":1\r\n" if existed else b":0\r\n" for existed in result.previous.value])
+
+
+class LeaderCallSender(Sender):
+    """Sends the commands themselves to the leader, which runs them. `watch_versions` is as in `LeaderCall`."""
+
+    def __init__(self, watch_versions: list[bytes]) -> None:
+        self._watch_versions = watch_versions
+
+    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+        # Each command has at least one argument. This refuses a huge call before anything walks through it.
+        check_call_size(arguments=len(request.commands))
+        if request.writes:
+            request.size, request.small_reply = commands_memory(request.commands), False
+        return True
+
+    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+        client = request.client
+        call = LeaderCall(
+            request.shard,
+            request.routed_slot,
+            request.namespace,
+            request.namespaces_epoch,
+            client.protocol,
+            deadline_ns,
+            request.in_doubt,
+            stamp,
+            self._watch_versions,
+            request.commands,
+            hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
+            client.access.script_user,
+            client.access.script_rights,
+        )
+        context.call_leader(request, call)
+
+    def on_response(self, context: SenderContext, request: SlotRequest, response: bytes) -> None:
+        """Completes `request` with the leader's encoded `LeaderResult`, and publishes its scripts' messages."""
+        context.record_reply_size(request, len(response))
+        result = decode_leader_result(response)
+        if result.refusal:
+            request.in_doubt = False
+            context.on_error(request, refusal(result.refusal))
+            return
+        context.env.stats.count_lookups(request.namespace, hits=result.hits, misses=result.misses)
+        if result.forbidden:
+            context.env.gateway.authorizer.deny(request.client.connection.login, "redis.eval", result.forbidden)
+        if result.messages:
+            context.services.pubsub.publish_in_background(result.messages)
+        if context.tracking and result.ttl_ms:
+            context.tracker.on_ttl_read(request.client, request.commands, result.ttl_ms)
+        if result.wait_hint is not None:
+            request.on_wait_hint(result.wait_hint)
+        context.succeed(request, result.replies)
+
+    def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
+        # A leader call that is repeated gets these errors only as its result in the session.
+        return request.is_blocking() and isinstance(error, (QuotaExceeded, NamespaceNotFound))
+
+
+_NATIVE_SENDER: Final[Sender] = NativeSender(may_group=True)
+_UNGROUPED_SENDER: Final[Sender] = NativeSender(may_group=False)
+LEADER_CALL_SENDER: Final[Sender] = LeaderCallSender([])
+
+
+def use_native_op(request: SlotRequest, native_op: NativeOp | None) -> None:
+    """Lets `request` travel as the native operation of its only command, or as a leader call if that is None."""
+    request.native_op = native_op
+    request.sender = LEADER_CALL_SENDER if native_op is None else _NATIVE_SENDER
+
+
+def fall_back(request: SlotRequest) -> None:
+    """Lets `request` travel as a leader call from now on."""
+    assert request.session is None, f"the write still holds sequence number {request.sequence}"
+    use_native_op(request, None)
+
+
+def error_in(reply: Reply) -> RaftCacheError:
+    """Returns the error of a reply that must be a failure."""
+    error = failure_of(reply)
+    assert error is not None, f"{type(reply.result).__name__} is not an error"
+    return error
+
+
+def _native_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
+    """Returns the request's command as an operation in `namespace`, or None if it has none. Raises: `CommandError`."""
+    native_op = request.native_op
+    operation = None if native_op is None else native_op.operation(request.commands[0])
+    if operation is not None:
+        operation.namespace = namespace  # type: ignore[misc] # a field of each subclass
+    return operation
+
+
+def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
+    """Returns the operation for a part of a merged request. An invalid command has none, so that the leader replies."""
+    try:
+        return _native_operation(part, namespace)
+    except CommandError:
+        return None
+
+
+def _plain_put(operation: KeyOperation | None) -> Put | None:
+    """Returns `operation` if a `PutMany` can express it, and otherwise None."""
+    return operation if isinstance(operation, Put) and operation.is_plain() else None
+
+
+def _measure(request: SlotRequest, operation: Operation, limits: KvLimits) -> None:
+    """Sets `size` and `small_reply` of a write that travels as `operation`."""
+    request.size = operation.request_bytes()
+    request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
+
+
+def _native_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:
+    """Returns the encoded reply for the result of a native operation, and tells the statistics and CLIENT TRACKING."""
+    native_op, operation = request.native_op, request.operation
+    assert native_op is not None, "the command has no native operation"
+    assert operation is not None, "the request is not prepared"
+    context.env.stats.count_lookup(operation, result)
+    if context.tracking and isinstance(result, GetResult) and result.entry is not None and result.entry.ttl_ms:
+        context.tracker.on_ttl_read(request.client, request.commands, result.entry.ttl_ms)
+    return encode(native_op.reply(operation, result), request.client.protocol)
