@@ -14,10 +14,10 @@ Rules of this file:
 
 import re
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Final
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
@@ -309,34 +309,21 @@ def initial_namespaces() -> NamespaceList:
     return NamespaceList(0, FIRST_NAMED_NAMESPACE, {DEFAULT_NAME: Namespace()})
 
 
-class _StoredNamespace(Struct):
-    """The fields of a `Namespace`. msgspec cannot decode that class itself, because compiling erases its annotations."""
-
-    number: int
-    name: str
-    bytes_max: int
-    keys_max: int
-    eviction: Eviction
-    default_ttl_ms: int
-    renamed_epoch: int
-    suspended_epoch: int
-
-
 class StoredNamespaces(Struct):
     """A `NamespaceList` in the form in which the cluster metadata stores it."""
 
     epoch: int
     next_number: int
-    listed: list[_StoredNamespace]
+    listed: list[Namespace]
     token_floor: int
 
     @staticmethod
     def from_list(namespaces: NamespaceList) -> "StoredNamespaces":
         """Converts the list of namespaces to the form that can be encoded as JSON in the cluster metadata."""
-        listed = [_StoredNamespace(**asdict(each)) for each in namespaces.by_name.values()]
+        listed = list(namespaces.by_name.values())
         return StoredNamespaces(namespaces.epoch, namespaces.next_number, listed, namespaces.token_floor)
 
     def to_list(self) -> NamespaceList:
         """Converts the namespaces that were decoded from the cluster metadata back to a `NamespaceList`."""
-        by_name = {each.name: Namespace(**structs.asdict(each)) for each in self.listed}
+        by_name = {each.name: each for each in self.listed}
         return NamespaceList(self.epoch, self.next_number, by_name, self.token_floor)

@@ -15,7 +15,6 @@ Rules of this file:
 - a cluster without limits to divide sends nothing once its shards are up to date.
 """
 
-import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -38,7 +37,15 @@ from raftcache.shard.rpc.messages import NAMESPACE_USAGE, EncodedReplicaUsage
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE, SlotRanges, is_pinned
 from raftcache.statemachine.operations import SetNamespaces
-from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
+from raftcache.statemachine.tables.namespaces import (
+    UNLIMITED,
+    Eviction,
+    Namespace,
+    NamespaceStats,
+    NamespaceTotals,
+    QuotaAllocation,
+    QuotaShare,
+)
 
 ROUND_TICKS: Final = 3
 """The number of ticks between two rounds of quota allocation. Moving quota to another shard takes two rounds: one to
@@ -139,7 +146,7 @@ class QuotaAllocator:
         if not isinstance(usage, RaftCacheError):
             try:
                 round_.reports += read_reports(usage)
-            except (ValueError, TypeError, struct.error) as error:
+            except ValueError as error:
                 self._env.observer.event("bad_request_from_node", from_node=node, error=repr(error))
         self._maybe_end_round(round_)
 
@@ -231,14 +238,16 @@ class _QuotaSplit:
         """Returns each shard's share of the namespace's byte limit and key limit."""
         if is_pinned(namespace.number):
             return [QuotaShare(namespace, namespace.bytes_max, namespace.keys_max)] * len(self._slots)
-        nothing = ReplicaNamespaceUsage(QuotaShare(Namespace()))
+        nothing = ReplicaNamespaceUsage(QuotaShare(Namespace()), NamespaceTotals(0, 0, NamespaceStats()), 0, 0)
         held = [holdings.get(namespace.number, nothing) for holdings in self._holdings]
         pairs, evicts = list(zip(self._slots, held, strict=True)), namespace.eviction is not Eviction.NONE
         of_bytes = self._divide(
             namespace.bytes_max,
             [each.share.namespace.bytes_max for each in held],
             [
-                QuotaClaim(slots, of.share.bytes_max, of.used_bytes, of.wanted_bytes, of.exhausted > 0)
+                QuotaClaim(
+                    slots, of.share.bytes_max, of.totals.record_bytes, of.wanted_bytes, of.totals.stats.exhausted
+                )
                 for slots, of in pairs
             ],
             evicts=evicts,
@@ -246,7 +255,10 @@ class _QuotaSplit:
         of_keys = self._divide(
             namespace.keys_max,
             [each.share.namespace.keys_max for each in held],
-            [QuotaClaim(slots, of.share.keys_max, of.keys, of.wanted_keys, of.exhausted > 0) for slots, of in pairs],
+            [
+                QuotaClaim(slots, of.share.keys_max, of.totals.keys, of.wanted_keys, of.totals.stats.exhausted)
+                for slots, of in pairs
+            ],
             evicts=evicts,
         )
         return [QuotaShare(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]

@@ -18,7 +18,6 @@ from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NO_USER
 from raftcache.shard.request import CallbackSink, Reply, ReplySink, Request
-from raftcache.statemachine.model.lease_records import LeaseTerms
 from raftcache.statemachine.model.results import LeaseResult
 from raftcache.statemachine.operations import (
     GetLease,
@@ -30,6 +29,7 @@ from raftcache.statemachine.operations import (
     Requester,
     RevokeLease,
 )
+from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 
 def needs_lease_check(operation: Operation) -> bool:
@@ -100,7 +100,7 @@ class CheckedLeaseRequest:
         """
         if not found.lease:
             return
-        terms = LeaseTerms.decode(found.terms)
+        terms = LEASE_TERMS.decode(found.terms)
         if terms.owner == NO_USER:
             if self._could_have_made(found, terms):
                 operation.set_requester(Requester(operation.requester.user, LeaseScope.UNOWNED))
@@ -116,7 +116,7 @@ class CheckedLeaseRequest:
         """
         if not found.lease:
             return found
-        terms = LeaseTerms.decode(found.terms)
+        terms = LEASE_TERMS.decode(found.terms)
         if terms.owner == NO_USER and not self._could_have_made(found, terms):
             return LeaseResult(found.revision, 0, 0, 0, [])
         visible = LeaseResult(found.revision, found.lease, found.granted_ms, found.left_ms, [])

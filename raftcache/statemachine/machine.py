@@ -65,12 +65,13 @@ from raftcache.statemachine.tables.meta import (
     ShardUsage,
     SlotOwnership,
     StoredConfiguration,
-    count_usage,
     hash_metadata,
 )
-from raftcache.statemachine.tables.namespaces import ANY_EPOCH, NamespaceTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import ALLOCATION, ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionTable
-from raftcache.statemachine.tables.state_hash import StateHash
+from raftcache.statemachine.tables.state_hash import HASH_BYTES, StateHash
+from raftcache.statemachine.tables.usage import count_usage
 from raftcache.statemachine.write_back import FlushedPosition, WriteBack
 
 FINGERPRINTS_AT_ONCE = 4096
@@ -175,7 +176,7 @@ class StateMachine:
         SessionLimits.of(limits or KvLimits()).store(records)
         SlotOwnership(shard, ranges, phase).store(records)
         StoredConfiguration(index, term, configuration).store(records)
-        ShardUsage(0, count_usage(records)).store(records)
+        ShardUsage.of(0, count_usage(records)).store(records)
         AppliedState(
             complete=True,
             applied_index=index,
@@ -183,10 +184,9 @@ class StateMachine:
             revision=revision,
             clock_ms=clock_ms,
             record_count=hashes.record_count(),
-            state_hash=hashes.total(),
+            state_hash_bytes=hashes.total().to_bytes(HASH_BYTES),
             session_number=0,
             session_count=0,
-            session_hash=0,
             metadata_hash=hash_metadata(records),
         ).store(records)
 
@@ -278,7 +278,8 @@ class StateMachine:
         """
         tables = (
             self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
-            self.namespaces.allocation.encode() + ShardUsage(self.time_of_day_ms, self._keys.usage).encode(),
+            ALLOCATION.encode(self.namespaces.allocation)
+            + ShardUsage.of(self.time_of_day_ms, self._keys.usage).encode(),
             self.ownership.encode() + self._keys.owned + self.configuration,
         )
         return b"".join([xxh3_64_digest(table) for table in tables])
@@ -424,7 +425,7 @@ class StateMachine:
         records = self._records
         self._configuration.store(records)
         self.ownership.store(records)
-        ShardUsage(self.time_of_day_ms, self._keys.usage).store(records)
+        ShardUsage.of(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
         state = AppliedState(
             complete=True,
@@ -433,10 +434,9 @@ class StateMachine:
             revision=self._keys.revision,
             clock_ms=self.clock_ms,
             record_count=self.record_count,
-            state_hash=self.state_hash,
+            state_hash_bytes=self.state_hash.to_bytes(HASH_BYTES),
             session_number=self._sessions.last_number,
             session_count=len(self._sessions),
-            session_hash=0,
             metadata_hash=hash_metadata(records),
         )
         self.write_back.begin_flush(self._position(), state)

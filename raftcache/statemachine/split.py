@@ -8,7 +8,7 @@ from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import TABLE_DATA, slot_of_record, table_end, verify_record
-from raftcache.statemachine.operations.internal.split import NamespaceTotals, OpenShard
+from raftcache.statemachine.operations.internal.split import OpenShard
 from raftcache.statemachine.tables.keys import KeyTable
 
 
@@ -85,11 +85,7 @@ def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]
     parent's current shard time, by which keys expire.
     """
     ownership, namespaces = parent.ownership, parent.namespaces
-    totals = []
-    for share in namespaces.allocation.shares:
-        used, stats = namespaces.usage(share.namespace.number), namespaces.stats[share.namespace.number]
-        counters = (stats.evictions, stats.expirations, stats.creations, stats.changes, stats.locked_until_ms)
-        totals.append(NamespaceTotals(used.record_bytes, used.keys, *counters))
+    totals = [namespaces.totals(share.namespace.number) for share in namespaces.allocation.shares]
     ((lo, hi),) = ownership.ranges
     clock_ms = max(now_ms, parent.clock_ms)
     return {

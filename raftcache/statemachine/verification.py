@@ -23,16 +23,10 @@ from raftcache.statemachine.model.layout import (
     verify_record,
 )
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import (
-    META_KEYS,
-    AppliedState,
-    NamespaceUsage,
-    ShardUsage,
-    SlotOwnership,
-    StoredConfiguration,
-)
+from raftcache.statemachine.tables.meta import META_KEYS, AppliedState, ShardUsage, SlotOwnership, StoredConfiguration
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
+from raftcache.statemachine.tables.usage import NamespaceUsage
 
 PROBLEMS_MAX = 100
 """The most problems in one verification report. More would not help, because the first already causes a rebuild."""

@@ -14,6 +14,7 @@ from raftcache.statemachine.tables.meta import (
     AppliedState,
 )
 from raftcache.statemachine.tables.sessions import SessionTable
+from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 STORE_RECORDS = 24
 STORE_BYTES = 256 << 10
@@ -106,7 +107,7 @@ class WriteBack:
             if self._keys.hashes.flush_some(stored, STORE_PAGES) and self._sessions.flush_some(STORE_SESSIONS):
                 self.flushed, state = self._flushing
                 self._flushing = None
-                state.session_hash = self._sessions.flushed_hash()
+                state.session_hash_bytes = self._sessions.flushed_hash().to_bytes(HASH_BYTES)
                 state.store(stored)
         return 0
 

@@ -131,7 +131,8 @@ from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
-from raftcache.statemachine.tables.namespaces import ANY_EPOCH, NamespaceTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.storage.backup.manifest import BackupManifest

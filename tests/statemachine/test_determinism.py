@@ -23,6 +23,7 @@ PURE_MODULES = {
     "binascii",
     "bisect",
     "collections",
+    "copy",
     "dataclasses",
     "enum",
     "heapq",
@@ -49,6 +50,7 @@ PROJECT = (
     "raftcache.errors",
     "raftcache.feature_level",
     "raftcache.formats",
+    "msgspec.Meta",
 )
 
 

@@ -34,7 +34,7 @@ from raftcache.statemachine.operations import (
     TransactionResult,
     WriteResult,
 )
-from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, STATE_KEY
+from raftcache.statemachine.tables.meta import META_VERSION, OWNERSHIP_KEY, STATE_KEY
 from raftcache.statemachine.verification import verify
 from raftcache.statemachine.write_back import FlushedPosition
 from tests.framework.fakes.records import MemoryRecords
@@ -591,7 +591,7 @@ def test_records_of_a_newer_release_stop_the_replica(shard: Shard, version: int)
         shard.one(Put(b"k", b"2"))
     records = Shard().records
     state = records.get(STATE_KEY) or b""
-    records.put(STATE_KEY, seal(STATE_KEY, bytes([version]) + state[1:-8]))
+    records.put(STATE_KEY, seal(STATE_KEY, bytes([max(version, META_VERSION + 1)]) + state[1:-8]))
     with pytest.raises(UnsupportedVersion):
         StateMachine(records, KvLimits())
 

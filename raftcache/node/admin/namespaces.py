@@ -261,10 +261,13 @@ class NamespaceAdmin:
         info = NamespaceInfo(namespace, [], sorted(shards - set(newest)))
         for shard in sorted(newest):
             held = newest[shard].namespaces[namespace.number]
-            info.evictions += held.evictions
-            info.expirations += held.expirations
-            info.shares.append(ShareInfo(shard, held.used_bytes, held.keys, held.share.bytes_max, held.share.keys_max))
-        info.version = _version(namespace, sum([each.namespaces[namespace.number].changes for each in newest.values()]))
+            info.evictions += held.totals.stats.evictions
+            info.expirations += held.totals.stats.expirations
+            info.shares.append(
+                ShareInfo(shard, held.totals.record_bytes, held.totals.keys, held.share.bytes_max, held.share.keys_max)
+            )
+        changes = sum([each.namespaces[namespace.number].totals.stats.changes for each in newest.values()])
+        info.version = _version(namespace, changes)
         return info
 
 

@@ -57,7 +57,8 @@ from raftcache.statemachine.tables.meta import (
     ShardUsage,
     SlotOwnership,
 )
-from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaShare
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import QuotaShare
 from raftcache.statemachine.tables.state_hash import HASH_MASK, PAGE_SLOTS, StateHash, page_key
 from raftcache.storage.lmdb.damaged_file import DamagedFile, Record
 from raftcache.storage.lmdb.records import LmdbRecords
@@ -278,12 +279,16 @@ class _CheckpointCopy:
         )
         ownership.store(records)
         limits.store(records)
-        ShardUsage(usage.time_of_day_ms, ShardUsage.load(records).usage).store(records)
+        ShardUsage(usage.time_of_day_ms, ShardUsage.load(records).counts).store(records)
         if stored is not None:
             loss.count = max(0, loss.count - (usage.page_records() - ShardUsage.load(records).page_records()))
             counted = AppliedState.load(records)
-            kept = stored if has_sessions else replace(stored, session_count=0, session_hash=0)
-            replace(kept, record_count=counted.record_count, state_hash=counted.state_hash).store(records)
+            kept = (
+                stored
+                if has_sessions
+                else replace(stored, session_count=0, session_hash_bytes=counted.session_hash_bytes)
+            )
+            replace(kept, record_count=counted.record_count, state_hash_bytes=counted.state_hash_bytes).store(records)
         return result
 
     def _pages_in(self, slots: set[int]) -> int:

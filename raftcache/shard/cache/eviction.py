@@ -182,7 +182,7 @@ class Evictor:
             return behind
 
         mean_bytes, needed = 1 + used.record_bytes // max(1, used.keys), excess
-        if 0 < 4 * (victim_bytes := namespaces.stats[namespace].victim_bytes) < mean_bytes:
+        if 0 < 4 * (victim_bytes := namespaces.demand[namespace].victim_bytes) < mean_bytes:
             # One huge collection can raise the mean far above the size of the keys that are evicted.
             mean_bytes, needed = victim_bytes, max(excess, (used.record_bytes - share.bytes_max) // victim_bytes)
         grown = max(0, grown_keys, grown_bytes // mean_bytes)

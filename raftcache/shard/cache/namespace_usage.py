@@ -7,7 +7,8 @@ from raftcache.clock import Clock
 from raftcache.ids import ShardId
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.messages import EncodedReplicaUsage
-from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare, read_allocation
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation, QuotaShare
 
 WANTED_FOR_MS: Final = 10_000
 """For how long a write that its quota refused is reported as demand, because its client may try again."""
@@ -18,14 +19,9 @@ class ReplicaNamespaceUsage:
     """The size and the counters of one namespace at one replica, with the share of the quota that its shard has."""
 
     share: QuotaShare
-    used_bytes: int = 0
-    keys: int = 0
-    evictions: int = 0
-    expirations: int = 0
-    wanted_bytes: int = 0
-    wanted_keys: int = 0
-    exhausted: int = 0
-    changes: int = 0
+    totals: NamespaceTotals
+    wanted_bytes: int
+    wanted_keys: int
 
 
 @dataclass(slots=True)
@@ -57,30 +53,27 @@ def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> l
         ):
             namespaces, now_ms = machine.namespaces, replica.clock.now_ms(now_ns)
             rows = [_counters(namespaces, number, now_ms) for number in namespaces.shares]
-            replicas.append(
-                EncodedReplicaUsage(replica.shard, machine.applied_index, namespaces.allocation.encode(), rows)
-            )
+            replicas.append(EncodedReplicaUsage(replica.shard, machine.applied_index, namespaces.allocation, rows))
     return replicas
 
 
-def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
-    """Returns the size and the counters of the namespace `number` at one replica, as sent to other nodes: a list in the
-    order of the fields of `ReplicaNamespaceUsage`, without `share`.
-    """
-    used, of = namespaces.usage(number), namespaces.stats[number]
-    wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
-    return [used.record_bytes, used.keys, of.evictions, of.expirations, *wanted, int(of.exhausted), of.changes]
+def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[NamespaceTotals, int, int]:
+    """Returns the item of `EncodedReplicaUsage.counters` for the namespace `number`."""
+    totals, demand = namespaces.totals(number), namespaces.demand[number]
+    if now_ms - demand.wanted_ms < WANTED_FOR_MS:
+        return totals, demand.wanted_bytes, demand.wanted_keys
+    return totals, 0, 0
 
 
 def read_reports(usage: list[EncodedReplicaUsage]) -> list[ReplicaUsageReport]:
     """Decodes a node's response about namespace usage into one report per replica, with the size, quota and counters of
     each namespace.
 
-    Raises: `ValueError`, `TypeError` or `struct.error` if a report is malformed.
+    Raises: `ValueError` if a report is malformed.
     """
     reports = []
     for replica in usage:
-        allocation, _ = read_allocation(replica.allocation, 0)
+        allocation = replica.allocation
         pairs = zip(allocation.shares, replica.counters, strict=True)
         namespaces = {share.namespace.number: ReplicaNamespaceUsage(share, *row) for share, row in pairs}
         reports.append(ReplicaUsageReport(replica.shard, replica.applied_index, allocation, namespaces))

@@ -14,6 +14,7 @@ from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import EntryKind
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation
 
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
@@ -174,10 +175,9 @@ class EncodedReplicaUsage(Struct, array_like=True):
 
     shard: ShardId
     applied_index: int
-    allocation: bytes
-    """The shard's encoded `QuotaAllocation`, which lists its namespaces and its shares of their quotas."""
-    counters: list[list[int]]
-    """For each namespace of the allocation, the numbers of a `ReplicaNamespaceUsage` in the order of its fields."""
+    allocation: QuotaAllocation
+    counters: list[tuple[NamespaceTotals, U64, U64]]
+    """For each namespace of the allocation, its totals, and the bytes and the keys of quota that a write lacked."""
 
 
 class SuspendedPart(Struct):

@@ -12,14 +12,13 @@ need no code for leases.
 A lease id consists of the revision that granted it and its slot. It is never reused.
 """
 
-from dataclasses import dataclass
 from functools import cache
 from hashlib import blake2b
-from struct import Struct, pack, unpack
+from struct import pack, unpack
 from typing import Final
 
 from raftcache.errors import CrossSlot
-from raftcache.ids import Slot, UserId
+from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_integer, describe_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, bytes_with_crc, slot_in
 
@@ -47,10 +46,6 @@ Otherwise old locks would take space for ever.
 FENCE_TOKEN_BYTES: Final = 8
 """The length of the token in the value of a fence's record. The number of the lock's namespace may follow it."""
 
-_LEASE: Final = Struct(">QII?I")
-"""The head of encoded `LeaseTerms`: the TTL in milliseconds, the owner, the namespace, whether the lease claims a lock,
-and the length of the key.
-"""
 _NAME_HASH_BYTES: Final = 20
 """The length of the hash of a lock's name in a record's key. The hash is cryptographic, or a user could choose a name
 that shares its records with somebody else's lock.
@@ -67,35 +62,6 @@ NO_MEMBERS: Final = _SEPARATOR
 
 LeasedKey = tuple[int, bytes]
 """A key that is attached to a lease, as `(namespace, key)`."""
-
-
-@dataclass(slots=True)
-class LeaseTerms:
-    """The parameters that a lease was granted with: its TTL, its owner, and the key or lock that it was granted for."""
-
-    ttl_ms: int
-    owner: UserId
-    """The user to whom the lease belongs, or `NO_USER` if it was granted to an anonymous client."""
-    namespace: int
-    """The id of the namespace for which the lease was granted. Keys of other namespaces may be attached to it too."""
-    key: bytes
-    """The key that determines the lease's slot, or the name of the lock that the lease claims."""
-    is_claim: bool = False
-    """Whether the lease holds or waits for a lock."""
-    value: bytes = b""
-    """The value that observers of the lock see while this lease holds it."""
-
-    def encode(self) -> bytes:
-        """Returns the lease's parameters as the bytes that its stored record holds."""
-        head = _LEASE.pack(self.ttl_ms, self.owner, self.namespace, self.is_claim, len(self.key))
-        return head + self.key + self.value
-
-    @staticmethod
-    def decode(data: bytes) -> "LeaseTerms":
-        """Parses a lease's parameters from the value of its stored record."""
-        ttl_ms, owner, namespace, is_claim, size = _LEASE.unpack_from(data)
-        value_at = _LEASE.size + size
-        return LeaseTerms(ttl_ms, UserId(owner), namespace, data[_LEASE.size : value_at], is_claim, data[value_at:])
 
 
 def slot_of_lease(lease: int) -> Slot:

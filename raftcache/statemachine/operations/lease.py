@@ -15,7 +15,6 @@ from raftcache.statemachine.model.lease_records import (
     LEASES,
     LOCK_CLAIMS_MAX,
     LOCK_VALUE_BYTES_MAX,
-    LeaseTerms,
     check_lease,
     decode_members,
     key_of,
@@ -42,6 +41,7 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 _IF_FREE: Final = 0x01
 
@@ -244,7 +244,9 @@ class GetLease(_LeaseIdOperation):
             if namespace in table.namespaces.shares and not _is_expired(table, stored_key(key), namespace)
         ]
         keys, namespaces = [member[1] for member in members], [member[0] for member in members]
-        return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, terms.encode())
+        return LeaseResult(
+            table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, LEASE_TERMS.encode(terms)
+        )
 
     @staticmethod
     def decode(reader: FieldReader) -> "GetLease":
@@ -431,7 +433,7 @@ def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
     if holder is None:
         return LockResult(table.revision, 0, 0, 0, b"")
     claim = lease if lease in queue else 0
-    return LockResult(table.revision, claim, queue[0], len(queue) - 1, LeaseTerms.decode(holder.value).value)
+    return LockResult(table.revision, claim, queue[0], len(queue) - 1, LEASE_TERMS.decode(holder.value).value)
 
 
 def _allow(reader: FieldReader, fields: int) -> None:

@@ -5,8 +5,11 @@
 - `changes`: the list of changed keys that watches and other subscribers receive.
 - `pages`: writes and deletes the pages of collections.
 - `leases`: the rules of leases, locks and fences.
+- `lease_terms`: what a lease was granted with.
 - `sessions`: client sessions, which make retried writes take effect once.
-- `namespaces`: the namespaces of the shard, and its share of their quotas.
+- `namespaces`: the settings, quota shares and counters of namespaces.
+- `namespace_table`: the namespaces of the shard, and which writes fit into their quotas.
+- `usage`: the keys and bytes that each namespace holds.
 - `meta`: the records that hold the applied index, the owned slots and the Raft configuration.
 - `state_hash`: the hash over all keys that replicas compare.
 

@@ -68,7 +68,6 @@ from raftcache.statemachine.model.lease_records import (
     MEMBERS,
     NO_MEMBERS,
     LeasedKey,
-    LeaseTerms,
     decode_claims,
     decode_members,
     encode_claims,
@@ -83,9 +82,11 @@ from raftcache.statemachine.model.results import Failure, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, slot_in, slots_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
-from raftcache.statemachine.tables.meta import NamespaceUsage
-from raftcache.statemachine.tables.namespaces import Eviction, NamespaceTable
+from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.state_hash import StateHash
+from raftcache.statemachine.tables.usage import NamespaceUsage
 
 RECORD_WORK_BYTES: Final = 1 << 10
 """The fixed cost that each lookup or write of a record adds to `KeyTable.work_bytes`. It stands for 1 to 2 us."""
@@ -299,8 +300,8 @@ class KeyTable:
 
         A `ttl_ms` of 0 means the namespace's default TTL.
         """
-        if not ttl_ms and (share := self.namespaces.shares.get(namespace)) is not None:
-            ttl_ms = share.namespace.default_ttl_ms
+        if not ttl_ms:
+            ttl_ms = self.namespaces.default_ttls_ms.get(namespace, 0)
         return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
 
     # --- Quotas -------------------------------------------------------------------------------------------------------
@@ -394,11 +395,11 @@ class KeyTable:
                 kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
                 self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, None)
                 size = record_footprint(len(key), old)
-                self.namespaces.stats[namespace].record_victim(size)
+                self.namespaces.demand[namespace].record_victim(size)
                 if size > share.bytes_max or not share.keys_max:
                     # Quota shares follow usage, and a key above the share is evicted too soon to count. So record its
                     # demand.
-                    self.namespaces.stats[namespace].record_demand(size=size, keys=1, now_ms=self.clock_ms)
+                    self.namespaces.demand[namespace].record_demand(size=size, keys=1, now_ms=self.clock_ms)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
@@ -775,7 +776,7 @@ class KeyTable:
         if members:
             self.discard(key, MEMBERS, kind)
         self.discard(key, LEASES, kind)
-        terms = LeaseTerms.decode(entry.value)
+        terms = LEASE_TERMS.decode(entry.value)
         if terms.is_claim:
             lock = lock_key(terms.namespace, terms.key)
             self.set_lock_claims(lock, [claim for claim in self.lock_claims(lock) if claim != lease])

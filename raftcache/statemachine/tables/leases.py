@@ -33,7 +33,6 @@ from raftcache.statemachine.model.lease_records import (
     LEASES,
     LOCKS,
     LeasedKey,
-    LeaseTerms,
     fence_key,
     key_of,
     lock_key,
@@ -47,6 +46,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 SEARCHED_LOCKS_MAX: Final = 10_000
 """How many of a shard's locks `locked_for_ms` reads. If there are more, it assumes that none was released early."""
@@ -61,7 +61,7 @@ def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms,
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
         return None
-    terms = LeaseTerms.decode(entry.value)
+    terms = LEASE_TERMS.decode(entry.value)
     if terms.is_claim and table.namespaces.is_dropped(terms.namespace):
         return None
     return (terms, entry.ttl_ms) if requester.may_use_lease_of(terms.owner) else None
@@ -99,7 +99,7 @@ def grant(table: KeyTable, terms: LeaseTerms) -> int:
 
 def restart(table: KeyTable, lease: int, terms: LeaseTerms) -> None:
     """Stores `terms` as the parameters of `lease`, and starts its TTL at the shard's current time."""
-    table.put_record(key_of(lease), LEASES, terms.encode(), begin_lifetime(table, terms))
+    table.put_record(key_of(lease), LEASES, LEASE_TERMS.encode(terms), begin_lifetime(table, terms))
 
 
 def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:

@@ -187,6 +187,10 @@ class SessionTable:
         """
         self._shard = shard
         self._limits = limits
+        # Each write reads these. Compiled code reads its own fields faster than those of `limits`.
+        self._window: int = limits.window
+        self._reply_bytes_max: int = limits.reply_bytes_max
+        self._reply_bytes_total_max: int = limits.reply_bytes_total_max
         self._sessions: dict[int, ShardSession] = {}
         """The sessions by id, in ascending order."""
         self._by_owner: dict[UserId, dict[int, ShardSession]] = {}
@@ -334,7 +338,7 @@ class SessionTable:
         if sequence in session.replies:
             return _cached_result(session.replies[sequence])
         first = session.first_unacked
-        if first <= sequence < first + self._limits.window and session.reply_bytes < self._limits.reply_bytes_max:
+        if first <= sequence < first + self._window and session.reply_bytes < self._reply_bytes_max:
             return session
         return self._refuse(session, sequence)
 
@@ -368,7 +372,7 @@ class SessionTable:
         session.replies[sequence] = reply
         session.reply_bytes += size
         self._reply_bytes += size
-        if self._reply_bytes > self._limits.reply_bytes_total_max:
+        if self._reply_bytes > self._reply_bytes_total_max:
             self._evict_for_bytes(session)
 
     def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> ShardSession | None:
@@ -385,11 +389,10 @@ class SessionTable:
             first = session.first_unacked
         if session.runs and sequence < session.runs[-1].hi:
             session.unfold_runs()
-        limits = self._limits
         if (
-            not first <= sequence <= first + limits.window - count
-            or session.reply_bytes + size > limits.reply_bytes_max
-            or self._reply_bytes + size > limits.reply_bytes_total_max
+            not first <= sequence <= first + self._window - count
+            or session.reply_bytes + size > self._reply_bytes_max
+            or self._reply_bytes + size > self._reply_bytes_total_max
             or (session.replies and not session.replies.keys().isdisjoint(range(sequence, sequence + count)))
         ):
             return None
@@ -485,7 +488,7 @@ class SessionTable:
 
         Freeing a tenth makes this pass over all sessions rare.
         """
-        target = self._limits.reply_bytes_total_max - self._limits.reply_bytes_total_max // 10
+        target = self._reply_bytes_total_max - self._reply_bytes_total_max // 10
         for session in self._eviction_order(largest_first=False):
             if self._reply_bytes <= max(target, current.reply_bytes if current is self._latest else 0):
                 break

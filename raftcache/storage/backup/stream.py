@@ -28,7 +28,8 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
-from raftcache.statemachine.tables.namespaces import Namespace, NamespaceTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 BLOCK_BYTES = 256 << 10

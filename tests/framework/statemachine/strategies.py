@@ -65,9 +65,8 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
-from raftcache.statemachine.operations.internal.split import NamespaceTotals
 from raftcache.statemachine.operations.ranges.delete_keys import pack_key
-from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, NamespaceStats, NamespaceTotals
 from tests.framework.properties import CHARACTERS
 
 U64 = st.integers(0, 2**64 - 1)
@@ -133,7 +132,8 @@ COPIED = st.lists(st.tuples(KEYS, VALUES), max_size=3).map(
     lambda pairs: [[pair[at] for pair in pairs] for at in (0, 1)]
 )
 CHECKSUMS = st.none() | st.tuples(U64, st.integers(0, 2**128 - 1))
-TOTALS = st.builds(NamespaceTotals, U64, U64, U64, U64, U64, U64, U64).map(lambda totals: [totals])
+STATS = st.builds(NamespaceStats, U64, U64, st.booleans(), U64, U64, U64)
+TOTALS = st.builds(NamespaceTotals, U64, U64, STATS).map(lambda totals: [totals])
 SYSTEM |= (
     st.builds(lambda at, copied, checksum: ImportRecords(at, 1, at, *copied, checksum), U64, COPIED, CHECKSUMS)
     | st.builds(CloseShard, U32, U16, U64)

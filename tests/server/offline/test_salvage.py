@@ -54,9 +54,15 @@ from raftcache.statemachine.operations import (
     Transaction,
     TtlKind,
 )
-from raftcache.statemachine.operations.internal.split import NamespaceTotals
 from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, ShardPhase, SlotOwnership
-from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Eviction, Namespace, QuotaShare
+from raftcache.statemachine.tables.namespaces import (
+    FIRST_ALLOCATION,
+    Eviction,
+    Namespace,
+    NamespaceStats,
+    NamespaceTotals,
+    QuotaShare,
+)
 from raftcache.statemachine.verification import verify
 from raftcache.storage.lmdb.damaged_file import TreeRoot
 from raftcache.storage.lmdb.pages import FORMAT, HEADER_BYTES, MetaPage
@@ -505,7 +511,7 @@ def test_damaged_child_is_filled_from_its_log(
         state = child.checkpoint()
         child.run(imports[-1])
         if opens:
-            totals = [NamespaceTotals(0, 0, 0, 0, 0, 0, 0)]
+            totals = [NamespaceTotals(0, 0, NamespaceStats())]
             child.run(OpenShard(ShardId(7), ALL_SLOTS[0], ALL_SLOTS[0], revision, 0, FIRST_ALLOCATION, totals))
         flip_in(state, damaged)
         listed = ClusterMetadata(ClusterId(1), 5, shards={SHARD: ShardMetadata(SHARD, ALL_SLOTS, ())})

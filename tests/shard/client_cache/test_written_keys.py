@@ -7,10 +7,17 @@ from raftcache.statemachine import operations as op
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
 from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from raftcache.statemachine.operations.internal.split import NamespaceTotals
 from raftcache.statemachine.operations.operation import OPERATION_BY_TAG
 from raftcache.statemachine.operations.ranges.delete_keys import pack_key
-from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Eviction, Namespace, QuotaAllocation, QuotaShare
+from raftcache.statemachine.tables.namespaces import (
+    FIRST_ALLOCATION,
+    Eviction,
+    Namespace,
+    NamespaceStats,
+    NamespaceTotals,
+    QuotaAllocation,
+    QuotaShare,
+)
 from tests.framework.statemachine.shard import TERM, Shard
 
 A, B, ABSENT = KEYS = (b"{t}a", b"{t}b", b"{t}absent")
@@ -48,7 +55,7 @@ EXAMPLES = [
     op.ImportRecords(TERM, 1, 1, [], [], None),
     op.CloseShard(8, 100, 3),
     op.AbortSplit(8),
-    op.OpenShard(1, (0, 200), (0, 100), 1, 0, FIRST_ALLOCATION, [NamespaceTotals(0, 0, 0, 0, 0, 0, 0)]),
+    op.OpenShard(1, (0, 200), (0, 100), 1, 0, FIRST_ALLOCATION, [NamespaceTotals(0, 0, NamespaceStats())]),
 ]
 
 

@@ -44,7 +44,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
-from raftcache.statemachine.tables.namespaces import CREATIONS_TAG_BYTES
+from raftcache.statemachine.tables.namespace_table import CREATIONS_TAG_BYTES
 
 PEEKED_KEYS_MAX: Final = 256
 """The most keys that a batch caches from `SlotView.peek` before a command reads them. No other limit counts their

@@ -7,13 +7,14 @@ from raftcache.ids import Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.fields import STAMPED, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, read_allocation
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import ALLOCATION, QuotaAllocation
 
 
 @dataclass(slots=True)
@@ -58,7 +59,7 @@ class SetNamespaces(SystemOperation):
         """Writes the list of namespaces and the shard's part of their quotas to `writer`, for the Raft log or for
         another node.
         """
-        writer.write(body=(self.allocation.encode(),))
+        writer.write(value=ALLOCATION.encode(self.allocation))
 
     @staticmethod
     def decode(reader: FieldReader) -> "SetNamespaces":
@@ -66,9 +67,8 @@ class SetNamespaces(SystemOperation):
 
         Raises: `MalformedBytes`, `struct.error`.
         """
-        reader.allow(STAMPED)
-        allocation, reader.at = read_allocation(reader.data, reader.at)
-        return SetNamespaces(allocation)
+        reader.allow(STAMPED | VALUE)
+        return SetNamespaces(ALLOCATION.decode(reader.key_and_value()[1]))
 
 
 @dataclass(slots=True)

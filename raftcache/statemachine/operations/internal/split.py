@@ -20,18 +20,23 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.formats import MalformedBytes
+from raftcache.formats import Format, MalformedBytes
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
 from raftcache.statemachine.model.limits import KvLimits, check_ranges
 from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import Failure, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
-from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.fields import STAMPED, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
-from raftcache.statemachine.tables.namespaces import UNLIMITED, QuotaAllocation, QuotaShare, read_allocation
+from raftcache.statemachine.tables.namespaces import (
+    UNLIMITED,
+    NamespaceTotals,
+    QuotaAllocation,
+    QuotaShare,
+)
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 _IMPORT: Final = Struct(">QQQIB")
@@ -39,7 +44,7 @@ _CHECKSUM: Final = Struct(">Q16s")
 _CLOSE: Final = Struct(">IHQ")
 _ABORT: Final = Struct(">I")
 _OPEN: Final = Struct(">IHHHHQQ")
-_TOTALS: Final = Struct(">QQQQQQQ")
+_INHERITED: Final = Format("the namespaces of a parent", tuple[QuotaAllocation, list[NamespaceTotals]])
 
 
 class SplitOperation(Operation):
@@ -213,19 +218,6 @@ class AbortSplit(SplitOperation):
 
 
 @dataclass(slots=True)
-class NamespaceTotals:
-    """What a closed shard holds of one namespace, and the replicated counters of its `NamespaceStats`."""
-
-    record_bytes: int
-    keys: int
-    evictions: int
-    expirations: int
-    creations: int
-    changes: int
-    locked_until_ms: int
-
-
-@dataclass(slots=True)
 class OpenShard(SplitOperation):
     """A command that lets a new shard serve its slots, where the closed shard from which it was split has left off.
 
@@ -274,12 +266,12 @@ class OpenShard(SplitOperation):
             number = share.namespace.number
             stats = namespaces.stats[number]
             # Transactions compare this count, so it must not begin again.
-            stats.creations, stats.locked_until_ms = totals.creations, totals.locked_until_ms
+            stats.creations, stats.locked_until_ms = totals.stats.creations, totals.stats.locked_until_ms
             # Statistics add up the shards, so only one child continues the parent's counts.
             slot = pinned_slot(number) if is_pinned(number) else self.parent_slots[0]
             if self.slots[0] <= slot < self.slots[1]:
-                stats.evictions, stats.expirations = totals.evictions, totals.expirations
-                stats.changes = totals.changes
+                stats.evictions, stats.expirations = totals.stats.evictions, totals.stats.expirations
+                stats.changes = totals.stats.changes
 
     def _part_of_share(self, share: int, *, held: int, parent_held: int) -> int:
         """Returns the new shard's part of the parent shard's quota `share`, in bytes or in keys. `held` is the new
@@ -311,19 +303,14 @@ class OpenShard(SplitOperation):
     def encode(self, writer: FieldWriter) -> None:
         """Writes the new shard's slots and all that it inherits to `writer`, for the log or for another node."""
         head = _OPEN.pack(self.parent, *self.parent_slots, *self.slots, self.revision, self.clock_ms)
-        totals = [
-            _TOTALS.pack(
-                of.record_bytes, of.keys, of.evictions, of.expirations, of.creations, of.changes, of.locked_until_ms
-            )
-            for of in self.totals
-        ]
-        writer.write(body=(head, self.allocation.encode(), *totals))
+        writer.write(value=_INHERITED.encode((self.allocation, self.totals)), body=(head,))
 
     @staticmethod
     def decode(reader: FieldReader) -> "OpenShard":
         """Reads an encoded command to open a new shard. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED)
+        reader.allow(STAMPED | VALUE)
         parent, parent_lo, parent_hi, lo, hi, revision, clock_ms = reader.unpack(_OPEN)
-        allocation, reader.at = read_allocation(reader.data, reader.at)
-        totals = [NamespaceTotals(*reader.unpack(_TOTALS)) for _ in allocation.shares]
+        allocation, totals = _INHERITED.decode(reader.key_and_value()[1])
+        if len(totals) != len(allocation.shares):
+            raise MalformedBytes(f"{len(allocation.shares)} namespaces have {len(totals)} totals")
         return OpenShard(parent, (parent_lo, parent_hi), (lo, hi), revision, clock_ms, allocation, totals)

@@ -15,7 +15,7 @@ from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, pinned_slot
 from raftcache.statemachine.operations import Delete, Operation, PutMany
-from raftcache.statemachine.tables.namespaces import NamespaceTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from tests.framework.auth import prefix_role
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire, script

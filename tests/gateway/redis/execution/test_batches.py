@@ -259,10 +259,7 @@ def test_the_hot_keys_count_each_script_of_a_batch_and_calls_that_only_read(serv
 def test_a_call_sees_the_default_ttl_of_a_key_that_an_earlier_one_has_created(servers: RedisServers) -> None:
     """The commit would give the key that TTL only later."""
     for node in servers.nodes:
-        shares, namespace = node.replica().machine.namespaces.shares, namespace_of(servers)
-        shares[namespace] = replace(
-            shares[namespace], namespace=replace(shares[namespace].namespace, default_ttl_ms=9000)
-        )
+        node.replica().machine.namespaces.default_ttls_ms[namespace_of(servers)] = 9000
     assert [1, 9] == servers.together([INCR], [script("return redis.call('ttl', KEYS[1])", "n")])
 
 

@@ -1,0 +1,272 @@
+"""The namespaces of one shard: their settings, and the shard's share of their quotas.
+
+The cluster metadata says which namespaces exist. But a shard follows its own `QuotaAllocation`, which arrives through
+its log (`SetNamespaces`), so all replicas refuse the same writes.
+
+Rules of this file:
+- A namespace number is never reused. An unlisted one whose `serial_of` is below `QuotaAllocation.next_number` was
+  dropped, and any other has not arrived yet.
+- A request names its namespace by number, and states the epoch of the list in which its node has looked that up. It is
+  refused if the namespace was renamed since, so no node needs to have heard of a rename.
+- Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
+  refused only if the whole namespace could not hold it, and the leader evicts the excess. If the leader finds nothing
+  to evict, the first rule applies.
+- The internal namespaces, between the default one and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
+"""
+
+from copy import copy
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
+from raftcache.statemachine.model.collection_records import PAGES
+from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.results import Failure
+from raftcache.statemachine.model.slots import is_pinned, serial_of
+from raftcache.statemachine.tables.meta import NAMESPACES_KEY, ShardNamespaces
+from raftcache.statemachine.tables.namespaces import (
+    ANY_EPOCH,
+    FIRST_ALLOCATION,
+    UNLIMITED,
+    Eviction,
+    NamespaceStats,
+    NamespaceTotals,
+    QuotaAllocation,
+    QuotaShare,
+)
+from raftcache.statemachine.tables.usage import NamespaceUsage
+
+CREATIONS_TAG_BYTES: Final = 8
+"""The number of leading bytes of a key set tag (`NamespaceTable.key_set_tag_of`) that change only when a key is
+created, and not when one is removed.
+"""
+
+_KEY_SET_TAG = Struct(">QQ")
+
+_OUTDATED: Final = Failure(
+    NamespaceChanged.reason, "the namespace was flushed, dropped or renamed; nothing was changed"
+)
+_NOT_ARRIVED: Final = Failure(Unavailable.reason, "the namespace is new, and has not reached this shard yet")
+_SUSPENDED: Final = Failure(Unavailable.reason, "the namespace is being dropped or renamed; nothing was changed")
+
+
+@dataclass(slots=True)
+class QuotaDemand:
+    """How much quota one namespace lacks at one replica. It is not stored, and no replicated state depends on it."""
+
+    wanted_bytes: int = 0
+    wanted_keys: int = 0
+    wanted_ms: int = 0
+    """The shard time at which a write last lacked quota.
+
+    `wanted_bytes` and `wanted_keys` say how much, until a write finds it.
+    """
+    victim_bytes: int = 0
+    """The moving average of the quota bytes of recently evicted keys, or 0 before the first eviction."""
+
+    def record_victim(self, size: int) -> None:
+        """Adds an evicted key that counted for `size` bytes to the average `victim_bytes`."""
+        self.victim_bytes = (7 * self.victim_bytes + size) >> 3 if self.victim_bytes else size
+
+    def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
+        """Records that a write needed `size` bytes and `keys` keys of quota, so that the cluster's controller can give
+        this shard a larger part of the namespace's quota.
+        """
+        self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
+
+
+class NamespaceTable:
+    """The namespaces that one shard knows, with their quota shares, usage and statistics.
+
+    It decides which writes fit.
+    """
+
+    def __init__(self, usage: dict[int, NamespaceUsage]) -> None:
+        """Creates a shard's table of namespaces, with only the default one in it.
+
+        `usage` has the key and byte counts by namespace number, and is shared with the `KeyTable`, which keeps it up to
+        date.
+        """
+        self._usage = usage
+        self.allocation = FIRST_ALLOCATION
+        self.shares: dict[int, QuotaShare] = {}
+        self.stats: dict[int, NamespaceStats] = {}
+        """The statistics of the default namespace and of each named one, by number.
+
+        It has the same keys as `shares`.
+        """
+        self.demand: dict[int, QuotaDemand] = {}
+        # Each operation looks into the next two. Compiled code reads them faster than the fields of `shares`.
+        self.default_ttls_ms: dict[int, int] = {}
+        self._usable_since: dict[int, int] = {}
+        """The `renamed_epoch` of each namespace that is not suspended."""
+        self.limited: set[int] = set()
+        """The numbers of the namespaces that have a quota."""
+        self.evicting: dict[int, Eviction] = {}
+        """The eviction policy of each namespace that has both a quota and a policy, by number."""
+        self.adopt(FIRST_ALLOCATION)
+
+    def adopt(self, allocation: QuotaAllocation) -> None:
+        """Replaces the shard's namespaces and quota shares by the given ones.
+
+        Namespaces that remain keep their statistics.
+        """
+        self.allocation = allocation
+        self.shares = {share.namespace.number: share for share in allocation.shares}
+        self.stats = {number: self.stats.get(number) or NamespaceStats() for number in self.shares}
+        self.demand = {number: self.demand.get(number) or QuotaDemand() for number in self.shares}
+        listed = [share.namespace for share in allocation.shares]
+        self.default_ttls_ms = {each.number: each.default_ttl_ms for each in listed}
+        self._usable_since = {each.number: each.renamed_epoch for each in listed if not each.suspended_epoch}
+        self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
+        policies = {number: of.namespace.eviction for number, of in self.shares.items() if number in self.limited}
+        self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
+
+    # --- Usage --------------------------------------------------------------------------------------------------------
+
+    def usage(self, number: int) -> NamespaceUsage:
+        """Returns the keys and bytes that this shard holds of the namespace `number`."""
+        return self._usage.get(number) or NamespaceUsage()
+
+    def totals(self, number: int) -> NamespaceTotals:
+        """Returns a copy of the usage and the counters of an existing namespace."""
+        used = self.usage(number)
+        return NamespaceTotals(used.record_bytes, used.keys, copy(self.stats[number]))
+
+    def key_set_tag_of(self, number: int) -> bytes:
+        """Returns a tag that changes whenever a key is created in the pinned namespace `number`, or removed from it.
+        Its first `CREATIONS_TAG_BYTES` change only when a key is created, and the rest is the number of stored keys.
+        """
+        stats = self.stats.get(number)
+        return _KEY_SET_TAG.pack(0 if stats is None else stats.creations, self.usage(number).keys)
+
+    def keys_within(self, number: int, bytes_max: int) -> int:
+        """Estimates how many keys of the namespace `number` together have `bytes_max` bytes of records, and returns at
+        least 1.
+
+        The pages of collections are left out, because removing a key reads none of them. Pages are counted only for the
+        whole shard, so the estimate is too high if another namespace has many.
+        """
+        used = self.usage(number)
+        # A page counts for up to a half more in its collection's quota than as a record.
+        own_bytes = used.record_bytes - 3 * self.usage(PAGES).record_bytes // 2
+        return max(1, bytes_max * used.keys // max(1, own_bytes))
+
+    def excess(self, number: int) -> tuple[int, int]:
+        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share (its part of
+        the namespace's cluster-wide limit).
+
+        Negative values are free quota.
+        """
+        share, used = self.shares[number], self.usage(number)
+        return used.record_bytes - share.bytes_max, used.keys - share.keys_max
+
+    def is_over_share(self, number: int) -> bool:
+        """Returns whether the namespace holds more bytes or more keys than this shard's quota share allows."""
+        excess_bytes, excess_keys = self.excess(number)
+        return excess_bytes > 0 or excess_keys > 0
+
+    def capacity(self, number: int) -> int:
+        """Returns how many keys of the namespace's mean size fit into this shard's quota share.
+
+        The result is below the current key count exactly if the namespace exceeds its share.
+        """
+        share, used = self.shares[number], self.usage(number)
+        return min(share.keys_max, share.bytes_max * max(1, used.keys) // max(1, used.record_bytes))
+
+    def is_dropped(self, number: int) -> bool:
+        """Returns whether the namespace once existed and has been dropped."""
+        return FIRST_NAMED_NAMESPACE <= serial_of(number) < self.allocation.next_number and number not in self.shares
+
+    def dropped_with_keys(self) -> list[int]:
+        """Returns the numbers of the dropped namespaces that still have stored keys."""
+        return [number for number, used in self._usage.items() if used.keys and self.is_dropped(number)]
+
+    # --- Quota checks -------------------------------------------------------------------------------------------------
+
+    def refusal(self, number: int, epoch: int = ANY_EPOCH) -> Failure | None:
+        """Returns why a request cannot use the namespace `number`, or None if it can. `epoch` is that of the list in
+        which the number was looked up.
+        """
+        if number < FIRST_NAMED_NAMESPACE:
+            return None
+        since = self._usable_since.get(number)
+        if since is not None and epoch >= since:
+            return None
+        share = self.shares.get(number)
+        if share is None:
+            return _OUTDATED if self.is_dropped(number) else _NOT_ARRIVED
+        return _OUTDATED if epoch < share.namespace.renamed_epoch else _SUSPENDED
+
+    def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
+        """Returns whether a write may add this many bytes and keys to an existing namespace.
+
+        A namespace with an eviction policy admits writes beyond this shard's part of its quota, as long as there is
+        something to evict. A write that fits also withdraws the shard's request for more quota, if it is at least as
+        large as that request.
+        """
+        excess_bytes, excess_keys = self.excess(number)
+        if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
+            demand = self.demand[number]
+            if added_bytes >= demand.wanted_bytes and added_keys >= demand.wanted_keys:
+                demand.wanted_bytes = demand.wanted_keys = 0
+            return True
+        namespace, stats = self.shares[number].namespace, self.stats[number]
+        evicts = namespace.eviction is not Eviction.NONE and not (stats.exhausted and self.is_over_share(number))
+        return evicts and added_bytes <= namespace.bytes_max
+
+    def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
+        """Returns the `Failure` for a write that would exceed this shard's share of the quota of the namespace with the
+        id `number`.
+
+        It also records the demand, so that the cluster's quota allocator can give this shard a part of the other
+        shards' shares.
+        """
+        share, used = self.shares[number], self.usage(number)
+        name = share.namespace.name
+        if added_bytes > share.namespace.bytes_max:
+            return Failure(
+                QuotaExceeded.reason,
+                f"after this write, its keys alone would take {added_bytes} bytes or more (a collection counts with all its "
+                f"elements, old and new), and namespace {name} is limited to {share.namespace.bytes_max} "
+                f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
+            )
+        self.demand[number].record_demand(size=added_bytes, keys=added_keys, now_ms=now_ms)
+        unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
+        if added_keys > 0 and used.keys + added_keys > share.keys_max:
+            unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
+        if number in self.evicting:
+            return Failure(
+                QuotaExceeded.reason,
+                f"namespace {name} is limited to {limit} {unit}, and this shard has no key left to evict: keys with a lease "
+                f"stay, and with --evict ttl those without a TTL. Delete keys, or raise --max-{unit}",
+            )
+        if is_pinned(number):
+            return Failure(
+                QuotaExceeded.reason,
+                f"namespace {name} is limited to {limit} {unit}, and holds {held}: delete keys, or use `raftcache namespace set "
+                f"{name}` with a higher --max-{unit} or with --evict s3fifo",
+            )
+        return Failure(
+            QuotaExceeded.reason,
+            f"namespace {name} is limited to {limit} {unit}; this shard holds {held} of its share of {own}. If other shards "
+            f"have unused quota, it moves here: try again in a second. Otherwise delete keys, or use `raftcache namespace set {name}` "
+            f"with a higher --max-{unit} or with --evict s3fifo",
+        )
+
+    # --- `M namespaces` -----------------------------------------------------------------------------------------------
+
+    def store(self, records: Records) -> None:
+        """Writes the allocation and the counters, unless all still have the values of a new shard."""
+        stats = {number: of for number, of in self.stats.items() if of != NamespaceStats()}
+        if stats or self.allocation != FIRST_ALLOCATION:
+            ShardNamespaces(self.allocation, stats).store(records)
+
+    def load(self, records: Records) -> None:
+        """Loads the namespaces that `store` wrote to `records`, if any. Raises: `Corruption`, `UnsupportedVersion`."""
+        if records.get(NAMESPACES_KEY) is not None:
+            stored = ShardNamespaces.load(records)
+            self.stats = stored.stats
+            self.adopt(stored.allocation)
