@@ -11,7 +11,7 @@ level. Such a change raises `DATA_FORMAT` or the version of the peer protocol, a
 
 Rules:
 - The level is stored in the cluster metadata. A new cluster begins with the level that all of its first nodes know. An
-  operator raises it with `raftcache upgrade` when all nodes run the new release. It never falls.
+  operator raises it with `raftcache cluster upgrade` when all nodes run the new release. It never falls.
 - Code that proposes, sends or stores something new checks the level first. Code that applies, receives or reads never
   does: an entry describes itself, so replicas agree even if one has not heard of the new level yet.
 - A release adds one level at most, and each of its features gets a constant here.
@@ -33,6 +33,6 @@ NEWEST: int = 1
 up a next level.
 """
 FIRST_RELEASES: Final = {1: "0.5.0"}
-"""The oldest release that can run at each feature level. `raftcache upgrade` refuses nodes that are older than the
+"""The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes that are older than the
 release of level `BASE`, so a release that changes a format puts its own number there.
 """

@@ -1,6 +1,6 @@
 """What clients notice of a rolling restart: `python -m benchmarks.operations.rolling_restart [KEYS]`, under a minute.
 
-Python clients write all the time, while `raftcache restart` leads through three nodes.
+Python clients write all the time, while `raftcache cluster restart` leads through three nodes.
 """
 
 import sys
@@ -20,7 +20,7 @@ def main() -> None:
         fill(system, keys_of(int(sys.argv[1]) if sys.argv[1:] else KEYS))
         with writing(system) as seen:
             began = time.monotonic()
-            operate(system.cluster, "restart")
+            operate(system.cluster, "cluster", "restart")
             seconds = time.monotonic() - began
     say(
         f"three nodes restarted in {seconds:.1f} s; {seen.failures.total()} of {seen.requests} requests failed, "

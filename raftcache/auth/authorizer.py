@@ -355,7 +355,9 @@ class Authorizer:
         elif login.user not in ("", DEFAULT_USER, token.user):
             self._reject(login, "token", f"the token {token_id} belongs to another user")
         elif self._clock.wall_ms() >= token.expires_ms:
-            self._reject(login, "token", f"the token {token_id} has expired: `raftcache token create` makes a new one")
+            self._reject(
+                login, "token", f"the token {token_id} has expired: `raftcache auth token create` makes a new one"
+            )
         else:
             self._next_expiry_ms = min(self._next_expiry_ms, token.expires_ms)
             self._admit(login, "token", token.user, f"token {token_id}")

@@ -86,7 +86,7 @@ class AuthTable:
         """Returns the user with this name. Raises: `PreconditionFailed` if there is none."""
         if name not in self.users:
             raise PreconditionFailed(
-                f"there is no user {name[:NAME_LENGTH_MAX]!r}; `raftcache user list` shows those that exist"
+                f"there is no user {name[:NAME_LENGTH_MAX]!r}; `raftcache auth user list` shows those that exist"
             )
         return self.users[name]
 
@@ -95,7 +95,7 @@ class AuthTable:
         found = BUILTIN_ROLES.get(name) or self.roles.get(name)
         if found is None:
             raise PreconditionFailed(
-                f"there is no role {name[:NAME_LENGTH_MAX]!r}; `raftcache role list` shows those that exist"
+                f"there is no role {name[:NAME_LENGTH_MAX]!r}; `raftcache auth role list` shows those that exist"
             )
         return found
 
@@ -125,7 +125,7 @@ class AuthTable:
         """
         if enabled and not self.administrators():
             raise PreconditionFailed(
-                "nobody could manage the cluster afterwards: first run `raftcache user add NAME --role admin`"
+                "nobody could manage the cluster afterwards: first run `raftcache auth user add NAME --role admin`"
             )
         return self._changed(replace(self, enabled=enabled))
 
@@ -142,7 +142,9 @@ class AuthTable:
         user = User(UserId(self.next_user_id), tuple(dict.fromkeys(roles)), hashes, certificate_name)
         if name in self.users:
             if replace(self.users[name], id=user.id) != user:
-                raise PreconditionFailed(f"user {name} exists already: `raftcache user --help` says how to change it")
+                raise PreconditionFailed(
+                    f"user {name} exists already: `raftcache auth user --help` says how to change it"
+                )
             return self
         return replace(self, next_user_id=self.next_user_id + 1)._with_user(name, user)
 
@@ -163,7 +165,7 @@ class AuthTable:
         if len(user.password_hashes) > PASSWORDS_MAX:
             raise PreconditionFailed(
                 f"user {name} has {PASSWORDS_MAX} passwords already: first remove the old one, with "
-                f"`raftcache user password {name} --remove-old`"
+                f"`raftcache auth user password {name} --remove-old`"
             )
         if user.certificate_name:
             _check_text("certificate_name", user.certificate_name)

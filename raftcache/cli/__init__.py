@@ -1,19 +1,21 @@
 """The `raftcache` command line.
 
 - `main`: the root command, which finds subcommands and turns errors into exit codes.
+- `suggestions`: names the command that an unknown one probably means.
+- `debug`: the group `raftcache debug`, for the tools of experts.
 - `shell`: `raftcache shell`, which runs many commands in one process.
-- `login`: `raftcache login`, `logout` and `profile`, which save clusters with credentials.
+- `login`: `raftcache auth login`, `logout` and `profile`, which save clusters with credentials.
 - `__main__`: makes `python -m raftcache.cli` work.
-- `help`: `raftcache help` with the documentation, `version` and `completion`.
+- `help`: `raftcache help` with the documentation, and `debug version`.
 - `data`: commands on keys, such as `get`, `put`, `scan`, `watch` and `lock`.
 - `transfer`: `export`, `import`, and the conversion of a namespace.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
-- `top`: `raftcache top`, the live rates of a cluster.
-- `auth`: commands that manage access control: `auth`, `user`, `role` and `token`.
+- `top`: `raftcache cluster top`, the live rates of a cluster.
+- `auth`: commands that manage access control: `auth` with its `user`, `role` and `token`.
 - `upgrade`: rolling restarts and upgrades.
 - `backup`: backups, and recovery from the loss of a majority.
 - `doctor`: health checks and support bundles.
-- `server`: commands that run or inspect one node, such as `serve` and `verify`.
+- `server`: commands that run or inspect one node, such as `serve` and `debug verify`.
 - `dev`: a development cluster on this machine.
 - `losses`: says how much data or failure tolerance a change would cost.
 - `terminal`: colour, line width and redrawing.
@@ -24,7 +26,7 @@ Rules of this package:
   can do next.
 - A command decides nothing that a node decides. It translates arguments into requests, waits, and prints the response.
 - Imports stand at the top, because a command's module is loaded only when it runs. A function imports only what the
-  `cli` extra lacks, such as the server, and what would slow the start of `--help`, `version`, `get` or `serve`.
+  `cli` extra lacks, such as the server, and what would slow the start of `--help`, `get`, `serve` or `debug`.
 """
 
 import atexit

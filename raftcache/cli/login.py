@@ -1,4 +1,4 @@
-"""`raftcache login`, `logout` and `profile`: save a cluster with credentials, so that later commands need no options.
+"""`raftcache auth login`, `logout` and `profile`: save a cluster with credentials, so that later commands need no options.
 
 Rules of this file:
 - A password is exchanged for a token that expires, and only the token is saved. The exception is a cluster whose access
@@ -46,9 +46,9 @@ def login(ctx: click.Context, /, expires: str, namespace: str | None, output: st
     profile becomes the current one. --profile names it; with a name that exists, you sign in to that cluster again.
 
     \b
-    raftcache login --endpoints n1.example.com,n2.example.com --tls-ca ca.pem --user ada
-    raftcache login --profile staging --endpoints 10.0.0.1 --tls-ca ca.pem --token-file ci.token
-    raftcache login                               again, when the token has expired
+    raftcache auth login --endpoints n1.example.com,n2.example.com --tls-ca ca.pem --user ada
+    raftcache auth login --profile staging --endpoints 10.0.0.1 --tls-ca ca.pem --token-file ci.token
+    raftcache auth login                               again, when the token has expired
     """
     lifetime_ms = int(parse_seconds(expires) * 1000)
     if lifetime_ms <= 0:
@@ -125,11 +125,11 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
             raise CliError(
                 "a node's own token is not saved: it works at that node only, and until the node restarts",
                 code=ExitCode.USAGE,
-                hint="use it with --token-file for `raftcache user add` or `raftcache user password`, then sign in as that user",
+                hint="use it with --token-file for `raftcache auth user add` or `raftcache auth user password`, then sign in as that user",
             )
         if me.method == "password":
             # With a secret that is drawn here, a repeated call creates no second token.
-            description = f"raftcache login on {socket.gethostname()}"[:256]
+            description = f"raftcache auth login on {socket.gethostname()}"[:256]
             request = auth_pb2.CreateTokenRequest(lifetime_ms=lifetime_ms, description=description, secret=new_token())
             token = admin.call_with_retries("CreateToken", request, auth_pb2.CreateTokenResponse).token
             return replace(profile, token=request.secret.decode(), token_id=token.id, expires_ms=token.expires_ms)
@@ -137,7 +137,7 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
         note("access control is off, so the cluster has not checked your credentials")
         if credentials.password:
             note(
-                f"your password is in {profiles_path()}; when access control is on, `raftcache login` replaces it by a token"
+                f"your password is in {profiles_path()}; when access control is on, `raftcache auth login` replaces it by a token"
             )
             return replace(profile, password=_text_of(credentials.password))
     return replace(profile, token=_text_of(credentials.token or credentials.password), expires_ms=me.token.expires_ms)
@@ -152,7 +152,7 @@ def _text_of(secret: Secret) -> str:
 
 
 def _revoke(profile: Profile, timeout: float) -> CliError | None:
-    """Revokes the token of `profile` if `raftcache login` has created it. Returns an error to report if the token may
+    """Revokes the token of `profile` if `raftcache auth login` has created it. Returns an error to report if the token may
     still be valid, and otherwise None. `timeout` is in seconds.
     """
     if not profile.token_id:
@@ -171,7 +171,7 @@ def _revoke(profile: Profile, timeout: float) -> CliError | None:
         return CliError(
             f"the token {profile.token_id} is deleted here, but could not be revoked: {error.message}",
             code=ExitCode.UNAVAILABLE,
-            hint=f"it is valid until {format_timestamp(profile.expires_ms)}, or `raftcache token revoke {profile.token_id}`",
+            hint=f"it is valid until {format_timestamp(profile.expires_ms)}, or `raftcache auth token revoke {profile.token_id}`",
         )
     return None
 
@@ -188,11 +188,11 @@ _timeout_option = click.option(
 def logout(name: str | None, timeout: float, output: str) -> None:
     """Sign out, and revoke the token that login has created.
 
-    The profile keeps its addresses and TLS options, so that `raftcache login` needs only the password.
+    The profile keeps its addresses and TLS options, so that `raftcache auth login` needs only the password.
 
     \b
-    raftcache logout
-    raftcache logout --profile staging
+    raftcache auth logout
+    raftcache auth logout --profile staging
     """
     profiles = load_profiles()
     name = name or profiles.current
@@ -215,8 +215,8 @@ def profile() -> None:
     """List, select and delete the clusters that login has saved.
 
     \b
-    raftcache profile list
-    raftcache profile use staging
+    raftcache auth profile list
+    raftcache auth profile use staging
     """
 
 
@@ -226,7 +226,7 @@ def list_profiles(output: str) -> None:
     """List the profiles. A star marks the current one.
 
     \b
-    raftcache profile list
+    raftcache auth profile list
     """
     profiles = load_profiles()
     found = [_describe(profiles, name) for name in sorted(profiles.by_name)]
@@ -252,7 +252,7 @@ def use_profile(name: str, output: str) -> None:
     """Make a profile the current one, which commands use by default.
 
     \b
-    raftcache profile use staging
+    raftcache auth profile use staging
     """
     profiles = load_profiles()
     profiles.require(name)
@@ -269,7 +269,7 @@ def delete_profile(name: str, timeout: float, output: str) -> None:
     """Sign out of a profile, and delete it.
 
     \b
-    raftcache profile delete staging
+    raftcache auth profile delete staging
     """
     profiles = load_profiles()
     saved = profiles.require(name)

@@ -3,6 +3,7 @@
 Rules of this file:
 - A subcommand's module is imported only when it runs, so that `raftcache --help` and typos load neither gRPC nor the
   server. `COMMANDS` therefore repeats each command's name and short help; a test keeps them equal.
+- `raftcache --help` fits one screen. A variant of a command is an option, and a tool for experts goes under `debug`.
 - Arguments are UTF-8 text. Other bytes are refused here, so that they are never stored as something else. Binary values
   come from a file or a pipe, and binary keys in base64.
 """
@@ -26,112 +27,64 @@ from raftcache.version import BUILD, VERSION
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-CommandIndex = dict[str, dict[str, tuple[str, str]]]
-
-COMMANDS: CommandIndex = {
-    "Try it": {
-        "dev": ("raftcache.cli.dev.commands:dev", "Start a cluster on this machine."),
-    },
-    "Sign in": {
-        "login": ("raftcache.cli.login:login", "Sign in to a cluster, and remember it for later commands."),
-        "logout": ("raftcache.cli.login:logout", "Sign out, and revoke the token that login has created."),
-        "profile": ("raftcache.cli.login:profile", "List, select and delete the clusters that login has saved."),
+COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
+    "Start": {
+        "dev": ("dev.commands:dev", "Start a cluster on this machine."),
+        "shell": ("shell:shell", "Run many commands, with history and completion."),
+        "help": ("help.commands:help_", "Explain a command, or show a page of the documentation."),
     },
     "Data": {
-        "get": ("raftcache.cli.data.keys:get", "Read keys."),
-        "put": ("raftcache.cli.data.keys:put", "Write one key."),
-        "del": ("raftcache.cli.data.keys:delete", "Delete keys."),
-        "scan": ("raftcache.cli.data.scan:scan", "List keys and values, in key order."),
-        "del-range": ("raftcache.cli.data.ranges:delete_range", "Delete the keys with a prefix, or in a range."),
-        "random-key": ("raftcache.cli.data.ranges:random_key", "Show a random key."),
-        "watch": ("raftcache.cli.data.watch:watch", "Show the changes of keys as they happen."),
-        "cas": ("raftcache.cli.data.keys:cas", "Replace a value if it is the expected one."),
-        "incr": ("raftcache.cli.data.keys:incr", "Add to a number."),
-        "append": ("raftcache.cli.data.keys:append", "Add bytes to the end of a value."),
-        "ttl": ("raftcache.cli.data.ttl:ttl", "Show how long a key has left to live."),
-        "touch": ("raftcache.cli.data.ttl:touch", "Give a key another TTL."),
-        "persist": ("raftcache.cli.data.ttl:persist", "Remove the TTL of a key."),
-        "export": ("raftcache.cli.transfer.export_import:export", "Write keys as JSON lines."),
-        "import": ("raftcache.cli.transfer.export_import:import_keys", "Read keys from JSON lines or Redis."),
-        "shell": ("raftcache.cli.shell:shell", "Run many commands in one process, with history and completion."),
-        "txn": ("raftcache.cli.data.transaction:txn", "Run a transaction: compare, then write, atomically."),
-    },
-    "Coordination": {
-        "lease": ("raftcache.cli.data.lease:lease", "Grant, renew and revoke leases."),
-        "lock": ("raftcache.cli.data.lock:lock", "Run a program under a lock."),
+        "get": ("data.keys:get", "Read keys."),
+        "put": ("data.keys:put", "Write one key."),
+        "del": ("data.keys:delete", "Delete keys, by name or by range."),
+        "scan": ("data.scan:scan", "List keys and values, in key order."),
+        "incr": ("data.keys:incr", "Add to a number."),
+        "ttl": ("data.ttl:ttl", "Show or change how long a key has left to live."),
+        "watch": ("data.watch:watch", "Show the changes of keys as they happen."),
+        "txn": ("data.transaction:txn", "Run a transaction: compare, then write, atomically."),
+        "lease": ("data.lease:lease", "Grant, renew and revoke leases."),
+        "lock": ("data.lock:lock", "Run a program under a lock."),
+        "export": ("transfer.export_import:export", "Write keys as JSON lines."),
+        "import": ("transfer.export_import:import_keys", "Read keys from JSON lines or Redis."),
     },
     "Cluster": {
-        "status": ("raftcache.cli.cluster.status:status", "Show the cluster and what is wrong with it."),
-        "top": ("raftcache.cli.top.commands:top", "Show live rates of nodes, namespaces and shards."),
-        "events": ("raftcache.cli.cluster.events:events", "Show what has happened in the cluster, and why."),
-        "doctor": ("raftcache.cli.doctor.commands:doctor", "Check settings, disks, clocks, ports and certificates."),
-        "support": ("raftcache.cli.doctor.support:support", "Collect what a bug report needs."),
-        "init": ("raftcache.cli.cluster.init:init", "Create a cluster from fresh nodes."),
-        "node": ("raftcache.cli.cluster.node:node", "List, add, drain, replace and remove nodes."),
-        "jobs": ("raftcache.cli.cluster.jobs:jobs", "List, follow and cancel changes of the cluster."),
-        "shard": ("raftcache.cli.cluster.shard:shard", "List and split shards, locate keys, change replicas."),
-        "leader": ("raftcache.cli.cluster.leader:leader", "Transfer the leadership of shards."),
-        "cluster": ("raftcache.cli.cluster.settings:cluster", "Show and change settings of the whole cluster."),
-        "namespace": ("raftcache.cli.cluster.namespace:namespace", "Create, change, list and drop namespaces."),
-        "backup": ("raftcache.cli.backup.commands:backup", "Save, list, verify and restore backups."),
-        "upgrade": ("raftcache.cli.upgrade.commands:upgrade", "Move all nodes to another release, host by host."),
-        "restart": ("raftcache.cli.upgrade.commands:restart", "Restart all nodes, host by host."),
-        "bench": ("raftcache.cli.data.bench:bench", "Put load on a cluster and measure it."),
+        "init": ("cluster.init:init", "Create a cluster from fresh nodes."),
+        "status": ("cluster.status:status", "Show the cluster and what is wrong with it."),
+        "events": ("cluster.events:events", "Show what has happened in the cluster, and why."),
+        "doctor": ("doctor.commands:doctor", "Check settings, disks, clocks, ports and certificates."),
+        "cluster": ("cluster.settings:cluster", "Change settings, show the load, upgrade or restart."),
+        "node": ("cluster.node:node", "List, add, drain, replace and remove nodes."),
+        "shard": ("cluster.shard:shard", "List and split shards, and move replicas and leaders."),
+        "jobs": ("cluster.jobs:jobs", "List, follow and cancel changes of the cluster."),
+        "namespace": ("cluster.namespace:namespace", "Create, change, list and drop namespaces."),
+        "backup": ("backup.commands:backup", "Save, list, verify and restore backups."),
+        "auth": ("auth.switch:auth", "Sign in, and manage users, roles and tokens."),
     },
-    "Access control": {
-        "auth": ("raftcache.cli.auth.switch:auth", "Switch access control on or off, and show its state."),
-        "user": ("raftcache.cli.auth.user:user", "Add, change, list and delete users."),
-        "role": ("raftcache.cli.auth.role:role", "Create, change, list and delete roles."),
-        "token": ("raftcache.cli.auth.token:token", "Create, list and revoke API tokens."),
-    },
-    "Node": {
-        "serve": ("raftcache.cli.server.serve:serve", "Run one node, or one for each core, until SIGTERM."),
-        "config": ("raftcache.cli.server.config:config", "Check and show a node's settings."),
-        "recover": (
-            "raftcache.cli.backup.recover:recover",
-            "Rescue the data of a cluster that has lost a majority for good.",
-        ),
-        "verify": ("raftcache.cli.server.verify:verify", "Check a data directory for damage."),
-        "log": ("raftcache.cli.server.wal:log", "Read the write-ahead log in a data directory."),
-        "certs": ("raftcache.cli.server.certs:certs", "Create certificates for TLS."),
-    },
-    "Help": {
-        "help": ("raftcache.cli.help.commands:help_", "Explain a command, or show a page of the documentation."),
-        "version": ("raftcache.cli.help.commands:version", "Show the release and build of this program."),
-        "completion": ("raftcache.cli.help.commands:completion", "Print the completion script for bash, zsh or fish."),
+    "Server": {
+        "serve": ("server.serve:serve", "Run one node, or one for each core, until SIGTERM."),
+        "config": ("server.config:config", "Check and show a node's settings."),
+        "certs": ("server.certs:certs", "Create certificates for TLS."),
+        "debug": ("debug:debug", "Report a bug, measure, and inspect or rescue data."),
     },
 }
-"""All subcommands, by heading of the help and by name. Each has the `module:attribute` that defines it, and its short
-help.
+"""The top-level commands, by heading of the help and by name. Each has the `module:attribute` in this package that
+defines it, and its short help.
 """
 
-SYNONYMS: dict[str, str] = {
-    **dict.fromkeys(("set", "write", "store", "setnx", "setex"), "put"),
-    **dict.fromkeys(("read", "mget", "getset", "getdel", "getex", "fetch", "show"), "get"),
-    **dict.fromkeys(("delete", "remove", "rm", "unset"), "del"),
-    **dict.fromkeys(("list", "ls", "keys", "count", "range"), "scan"),
-    **dict.fromkeys(("add", "incrby", "increment", "decr"), "incr"),
-    **dict.fromkeys(("expire", "pexpire", "expireat"), "touch"),
-    **dict.fromkeys(("flush", "flushdb", "flushall"), "del-range"),
-    **dict.fromkeys(("subscribe", "psubscribe"), "watch"),
-    **dict.fromkeys(("elect", "campaign"), "lock"),
-    **dict.fromkeys(("snapshot", "save", "bgsave", "restore"), "backup"),
-    **dict.fromkeys(("select", "ns"), "namespace"),
-    **dict.fromkeys(("transaction", "multi"), "txn"),
-    **dict.fromkeys(("health", "info", "ping"), "status"),
-    **dict.fromkeys(("nodes", "member", "members", "join", "drain", "cordon", "decommission"), "node"),
-    **dict.fromkeys(("acl", "whoami", "rbac"), "auth"),
-    **dict.fromkeys(("users", "passwd", "password", "adduser"), "user"),
-    **dict.fromkeys(("shards", "locate", "move", "split"), "shard"),
-    **dict.fromkeys(("start", "run", "server"), "serve"),
-    **dict.fromkeys(("stop", "kill", "ps", "logs"), "dev"),
-    **dict.fromkeys(("cli", "repl", "console", "interactive"), "shell"),
-    **dict.fromkeys(("stat", "stats", "monitor"), "top"),
-    **dict.fromkeys(("man", "doc", "docs"), "help"),
+SUBCOMMANDS: dict[str, tuple[str, ...]] = {
+    "cluster": ("top.commands:top", "upgrade.commands:upgrade", "upgrade.commands:restart"),
+    "shard": ("cluster.replicas:replicas", "cluster.leader:transfer_leader"),
+    "auth": ("login:login", "login:logout", "login:profile", "auth.user:user", "auth.role:role", "auth.token:token"),
+    "debug": (
+        "doctor.support:bundle",
+        "data.bench:bench",
+        "server.verify:verify",
+        "server.wal:log",
+        "backup.recover:recover",
+        "help.commands:version",
+    ),
 }
-"""The command to suggest for a name that other stores use. A suggestion by spelling would offer `get` to somebody who
-types `set`.
-"""
+"""The commands of a group that are defined outside the group's own module."""
 
 OUTPUT_ERRNOS = {errno.EBADF, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.ENOSPC}
 """The errno values with which a write to standard output fails. A broken pipe is left to click, which ends the command
@@ -162,33 +115,23 @@ class RootGroup(click.Group):
         """Imports and returns the subcommand `cmd_name`, or returns None if there is no such command."""
         for commands in COMMANDS.values():
             if cmd_name in commands:
-                module, _, attribute = commands[cmd_name][0].partition(":")
-                command = getattr(import_module(module), attribute)
-                assert isinstance(command, click.Command), cmd_name
+                command = _import_command(commands[cmd_name][0])
+                for place in SUBCOMMANDS.get(cmd_name, ()):
+                    assert isinstance(command, click.Group), cmd_name
+                    command.add_command(_import_command(place))
                 return command
         return None
 
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Finds the subcommand that `args` begin with. An unknown name is a usage error that suggests a synonym or a
-        similar name.
-        """
-        name = args[0] if args else ""
-        if name and self.get_command(ctx, name) is None and not ctx.resilient_parsing:
-            import difflib
-
-            meant = SYNONYMS.get(name.lower())
-            near = [meant] if meant else difflib.get_close_matches(name, self.list_commands(ctx), n=1, cutoff=0.5)
-            hint = f" Did you mean {near[0]}?" if near else ""
-            ctx.fail(f"No such command {name!r}.{hint}")
-        return super().resolve_command(ctx, args)
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Writes the subcommands into the `--help` text, grouped under headings, without importing them."""
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Writes the `--help` text without importing a subcommand. Headings stand in the margin, to save lines."""
+        formatter.write_usage(ctx.command_path, "COMMAND [ARGS]... | --version | --completion bash|zsh|fish")
+        formatter.write(f"\n{self.help}\n\n")
         for heading, commands in COMMANDS.items():
-            with formatter.section(heading):
-                formatter.write_dl([(name, about) for name, (_, about) in commands.items()])
+            for row, (name, (_, about)) in enumerate(commands.items()):
+                formatter.write(f"{'' if row else heading:<9}{name:<11}{about}\n")
+            formatter.write("\n")
+        formatter.write("Try `raftcache dev --detach`, then `raftcache put greeting hello`.\n")
+        formatter.write("Examples: `raftcache help COMMAND`. Exit codes: `raftcache help command-line`.\n")
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **options: Any) -> Any:
         """Runs the command line with gRPC's own logging turned off. If standard output cannot be written, it exits with
@@ -218,7 +161,7 @@ class RootGroup(click.Group):
 
     def _move_shared_options(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Returns `args` with the shared options moved behind the subcommand's name, so that `--endpoints a:7400 shard
-        list` works like `shard list --endpoints a:7400`.
+        list` works like `shard list --endpoints a:7400`. Raises: `UsageError` for an unknown command.
         """
         path: list[str] = []
         shared: list[list[str]] = []
@@ -229,7 +172,9 @@ class RootGroup(click.Group):
                 shared, rest = [*shared, rest[:end]], rest[end:]
             elif command := command.get_command(ctx, rest[0]):
                 path.append(rest.pop(0))
-        if path and path[0] in COMMANDS["Help"]:
+            elif not rest[0].startswith("-") and not ctx.resilient_parsing:
+                raise _unknown_command(ctx, path, rest)
+        if path in (["help"], ["debug", "version"]):
             # A shell passes its options to every command, also to those that use no cluster.
             own = {name for parameter in (command.params if command else ()) for name in parameter.opts}
             shared = [option for option in shared if option[0].partition("=")[0] in own]
@@ -269,6 +214,34 @@ class RootGroup(click.Group):
             ctx.exit(ExitCode.INTERRUPTED)
 
 
+def _import_command(place: str) -> click.Command:
+    """Imports the command at `module:attribute` of this package."""
+    module, _, attribute = place.partition(":")
+    command = getattr(import_module(f"raftcache.cli.{module}"), attribute)
+    assert isinstance(command, click.Command), place
+    return command
+
+
+def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
+    """Returns the error for the words `rest`, which begin with no command of the group `path`."""
+    from raftcache.cli.suggestions import find_command, suggestion
+
+    message = f"No such command {rest[0]!r}. {suggestion(ctx, [*path, *rest])}"
+    return click.UsageError(message.rstrip(), find_command(ctx, path))
+
+
+def _print_completion(ctx: click.Context, _: click.Parameter, shell: str | None) -> None:
+    """Prints the completion script for `shell` and exits, if `--completion` is given."""
+    if shell is None or ctx.resilient_parsing:
+        return
+    from click.shell_completion import get_completion_class
+
+    completer = get_completion_class(shell)
+    assert completer is not None, shell
+    click.echo(completer(ctx.command, {}, "raftcache", "_RAFTCACHE_COMPLETE").source())
+    ctx.exit()
+
+
 def _require_text(ctx: click.Context, number: int, argument: str) -> None:
     """Fails the command with a usage error if `argument`, at position `number`, is not valid UTF-8."""
     # What is not valid in the locale's encoding arrives with surrogates, which no text has.
@@ -285,16 +258,12 @@ def _require_text(ctx: click.Context, number: int, argument: str) -> None:
 
 @click.group(cls=RootGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.version_option(f"{VERSION} ({BUILD})", "--version", prog_name="raftcache")
+@click.option(
+    "--completion",
+    type=click.Choice(["bash", "zsh", "fish"]),
+    callback=_print_completion,
+    expose_value=False,
+    help="Print the completion script for this shell.",
+)
 def main() -> None:
-    """A Raft-replicated, strongly consistent, sharded key-value cache.
-
-    \b
-    raftcache dev                    a cluster of three nodes on this machine
-    raftcache put greeting hello     in another terminal: finds that cluster by itself
-    raftcache get greeting
-    raftcache status
-    raftcache help topics            the pages of the documentation
-
-    Every command has examples: raftcache COMMAND --help. Exit codes: 0 done, 1 failed, 2 wrong command line, 3 not found,
-    4 unavailable, 5 unhealthy, 6 a condition did not hold, 7 outcome unknown, 8 not allowed, 130 interrupted.
-    """
+    """A Raft-replicated, strongly consistent, sharded key-value cache."""

@@ -39,7 +39,7 @@ SECRET_PATTERN = re.compile(r"rct_\w+_\w|:\S*@|--(password|token)[= ]")
 @output_option
 @click.pass_context
 def shell(ctx: click.Context, target: Target, output: str) -> None:
-    """Run many commands in one process, with history and completion.
+    """Run many commands, with history and completion.
 
     Type commands without the leading `raftcache`. TAB completes commands, options and keys, Ctrl-C clears the line, Ctrl-D or `exit`
     ends the shell. If standard input is not a terminal, its lines run without a prompt, and the exit code is that of the last

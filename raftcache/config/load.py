@@ -49,7 +49,7 @@ Value = str | int | float | bool
 
 _SEE_CHANGES = "(`raftcache help changelog` lists the settings that were renamed or removed)"
 _USERS_ARE_NO_SETTINGS = (
-    "the commands `raftcache user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
+    "the commands `raftcache auth user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
     "it on (see `raftcache help access-control`)"
 )
 

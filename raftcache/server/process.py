@@ -548,7 +548,7 @@ def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryO
     if data.quarantine_reason:
         advice = (
             "if this node has its old name and peer address, the cluster fills it again. Otherwise, unless the old node still runs: "
-            f"`raftcache node replace OLD_NAME {entry.peer_address}`. If a majority is lost: `raftcache recover`"
+            f"`raftcache node replace OLD_NAME {entry.peer_address}`. If a majority is lost: `raftcache debug recover`"
         )
         observer.event("data_quarantined", reason=data.quarantine_reason, advice=advice)
 

@@ -2,7 +2,7 @@
 
 They are kept because they may be the last copy of some data. In the data directory:
 
-    quarantine/<n>/          a whole old data directory, which `raftcache recover` and `raftcache verify` can read
+    quarantine/<n>/          a whole old data directory, which `raftcache debug recover` and `raftcache debug verify` can read
     quarantine/arriving/     one whose files are still being moved; the next start finishes the move
     quarantine/leaving/      one that is being deleted
 """

@@ -74,7 +74,7 @@ def test_last_administrator_stays(change: Change) -> None:
     with pytest.raises(PreconditionFailed, match="no administrator"):
         change(table)
     assert ["bot"] == change(changed("bot", certificate_name="bot")(table)).administrators()
-    with pytest.raises(PreconditionFailed, match="user add"):
+    with pytest.raises(PreconditionFailed, match="auth user add"):
         change(table.with_enabled(False)).with_enabled(True)
 
 

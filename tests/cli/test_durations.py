@@ -25,11 +25,11 @@ def test_no_option_takes_a_duration_without_a_unit(run: Run) -> None:
         if isinstance(option, click.Option) and not option.is_flag
         if DURATION_NAME.search(f"{option.opts} {option.metavar}".lower())
     ]
-    assert {("put", "--ttl"), ("get", "--touch"), ("login", "--expires"), ("lock", "--wait")} < set(options)
+    assert {("put", "--ttl"), ("get", "--touch"), ("auth", "login", "--expires"), ("lock", "--wait")} < set(options)
     assert [] == [words for words in options if "needs a unit: write 30s" not in run(*words, "30").stderr]
 
 
-@pytest.mark.parametrize("line", ["touch k 30", "backup expect 30", "txn"])
+@pytest.mark.parametrize("line", ["ttl k --set 30", "backup expect 30", "txn"])
 def test_no_argument_takes_a_duration_without_a_unit(line: str, run: Run) -> None:
     """The rule also holds for positional arguments, and for a TTL in a transaction."""
     transaction = '{"then": [{"put": {"key": "k", "value": "v", "ttl": 30}}]}'
@@ -52,7 +52,7 @@ def test_the_shell_passes_its_timeout_on_with_a_unit(run: Run, admin: FakeAdmin)
 
 def test_a_size_needs_its_unit_too(run: Run) -> None:
     """That holds for options and for the settings of the cluster."""
-    for words in ("namespace set pages --max-bytes 4", "backup save backups --rate 4", "bench --size 4"):
+    for words in ("namespace set pages --max-bytes 4", "backup save backups --rate 4", "debug bench --size 4"):
         assert "needs a unit: write 4B" in run(*words.split()).stderr
     with pytest.raises(InvalidRequest, match="needs a unit: write 4B"):
         with_changed_setting(DEFAULTS, name="jobs.bytes-per-second", value="4")

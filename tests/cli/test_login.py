@@ -1,4 +1,4 @@
-"""`raftcache login` and the Python clients against a real node with access control on."""
+"""`raftcache auth login` and the Python clients against a real node with access control on."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -54,17 +54,17 @@ def new_token(node: Node) -> tuple[bytes, Callable[[], object]]:
 def test_login_saves_a_token_that_logout_revokes(node: Node, run: Run) -> None:
     """A wrong password saves nothing, the right one is never stored, and each replaced token is void."""
     assert ExitCode.PERMISSION == run("get", "m:k", "--endpoints", node.address).exit_code
-    wrong = run("login", "--endpoints", node.address, env=ADA | {"RAFTCACHE_PASSWORD": "wrong"})
+    wrong = run("auth", "login", "--endpoints", node.address, env=ADA | {"RAFTCACHE_PASSWORD": "wrong"})
     assert (ExitCode.PERMISSION, False) == (wrong.exit_code, profiles_path().exists())
-    assert 0 == run("login", "--endpoints", node.address, env=ADA).exit_code
+    assert 0 == run("auth", "login", "--endpoints", node.address, env=ADA).exit_code
     first = load_profiles().by_name["default"]
     assert "p@ss" not in profiles_path().read_text()
     assert 0 == run("put", "m:k", "v").exit_code
     denied = run("put", "other", "v")
     assert (ExitCode.PERMISSION, True) == (denied.exit_code, "user ada may not write" in denied.output)
-    assert 0 == run("login", env={"RAFTCACHE_PASSWORD": PASSWORD}).exit_code
+    assert 0 == run("auth", "login", env={"RAFTCACHE_PASSWORD": PASSWORD}).exit_code
     second = load_profiles().by_name["default"]
-    assert 0 == run("logout").exit_code
+    assert 0 == run("auth", "logout").exit_code
     assert ExitCode.PERMISSION == run("get", "m:k").exit_code
     for profile in (first, second):
         assert ExitCode.PERMISSION == run("get", "m:k", env={"RAFTCACHE_TOKEN": profile.token}).exit_code
@@ -72,11 +72,11 @@ def test_login_saves_a_token_that_logout_revokes(node: Node, run: Run) -> None:
 
 def test_login_keeps_a_given_token_but_not_the_nodes_own(node: Node, run: Run) -> None:
     """A token that the user supplies outlives the logout, and the node's own token is refused with advice."""
-    own = run("login", "--endpoints", node.address, "--token-file", str(node.data / "admin.token"))
+    own = run("auth", "login", "--endpoints", node.address, "--token-file", str(node.data / "admin.token"))
     assert (ExitCode.USAGE, False) == (own.exit_code, profiles_path().exists())
     environ = {"RAFTCACHE_TOKEN": new_token(node)[0].decode()}
-    assert "ci: ada at" in run("login", "--endpoints", node.address, "--profile", "ci", env=environ).output
-    assert [0, 0, 0] == [each.exit_code for each in (run("scan"), run("logout"), run("scan", env=environ))]
+    assert "ci: ada at" in run("auth", "login", "--endpoints", node.address, "--profile", "ci", env=environ).output
+    assert [0, 0, 0] == [each.exit_code for each in (run("scan"), run("auth", "logout"), run("scan", env=environ))]
 
 
 def test_a_program_under_a_lock_inherits_no_credentials(node: Node, run: Run, tmp_path: Path) -> None:

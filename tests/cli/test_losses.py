@@ -86,10 +86,10 @@ def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
         ({"settings": {"eviction": "EVICTION_TTL"}}, "namespace set pages --evict lru"),
         ({"silent_shards": [2]}, "namespace set pages --max-bytes 1GiB"),
         ({"statistics_hidden": True}, "namespace set pages --max-bytes 1GiB"),
-        ({}, "bench --namespace pages --timeout 2s"),
+        ({}, "debug bench --namespace pages --timeout 2s"),
         (
             {"settings": {"keys_max": 0, "bytes_max": 5 << 20}},
-            "bench --namespace pages --keys 10000 --size 1B --timeout 2s",
+            "debug bench --namespace pages --keys 10000 --size 1B --timeout 2s",
         ),
         ({}, "import --namespace pages --timeout 2s"),
     ],

@@ -11,7 +11,7 @@ import click
 import pytest
 
 from raftcache.cli import main
-from raftcache.cli.main import COMMANDS, SYNONYMS
+from raftcache.cli.main import COMMANDS
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.errors import error_classes
@@ -37,7 +37,7 @@ def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run)
     result = run(*path, "--help")
     assert ExitCode.OK == result.exit_code
     command = ALL[path]
-    if path not in (("leader",), ("dev", "resume")):
+    if path != ("dev", "resume"):
         assert "raftcache " in result.output.partition("\n")[2], "no example"
     for parameter in command.params:
         if isinstance(parameter, click.Option):
@@ -51,7 +51,7 @@ def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run)
 def test_every_command_with_output_supports_json(path: tuple[str, ...]) -> None:
     """The exceptions are commands whose output has its own format, or is only an exit code."""
     options = {option for parameter in ALL[path].params for option in parameter.opts}
-    assert path in (("serve",), ("export",), ("help",), ("completion",), ("config", "sample")) or "--output" in options
+    assert path in (("serve",), ("export",), ("help",), ("config", "sample")) or "--output" in options
 
 
 def test_help_imports_neither_grpc_nor_the_server() -> None:
@@ -71,28 +71,26 @@ def test_help_imports_neither_grpc_nor_the_server() -> None:
 def test_the_version_is_the_release(run: Run) -> None:
     """`raftcache --version` prints the release and the build on one line."""
     assert f"raftcache, version {VERSION} ({BUILD})" == run("--version").output.strip()
-    assert run("--version").output == run("version").output
-    assert VERSION == json.loads(run("-o", "json", "version").stdout)["version"]
+    assert run("--version").output == run("debug", "version").output
+    assert VERSION == json.loads(run("-o", "json", "debug", "version").stdout)["version"]
 
 
-def test_a_misspelt_command_is_named_with_the_near_one(run: Run) -> None:
-    """A misspelt command exits with code 2 and suggests the nearest one."""
-    result = run("statsu")
-    assert (ExitCode.USAGE, True) == (result.exit_code, "Did you mean status?" in result.stderr)
+def test_the_help_fits_one_screen_and_hides_nothing(run: Run) -> None:
+    """It lists every top-level command and option in 40 lines of 80 columns, and no command has a second name."""
+    text = run("--help").stdout
+    top = [path[0] for path in ALL if len(path) == 1]
+    assert len(top) <= 30
+    assert len(text.splitlines()) <= 40
+    assert max(map(len, text.splitlines())) <= 80
+    assert top == re.findall(r"^\w* {2,}([a-z]+) {2,}[A-Z]", text, re.MULTILINE)
+    assert [] == [option.name for option in main.params if option.opts[0] not in text]
+    assert len(ALL) == len({command for command in ALL.values() if not command.hidden})
 
 
-@pytest.mark.parametrize(
-    ("word", "meant"), [("set", "put"), ("delete", "del"), ("LS", "scan"), ("repl", "shell"), ("flush", "del-range")]
-)
-def test_a_command_of_other_stores_is_named_with_ours(word: str, meant: str, run: Run) -> None:
-    """A command of another store gets our equivalent, since spelling alone would suggest `get` for `set`."""
-    assert f"Did you mean {meant}?" in run(word, "k", "v").stderr
-
-
-def test_hints_for_commands_of_other_stores_name_real_commands() -> None:
-    """Each hint for another store's command names a command that exists, and shadows none."""
-    assert set(SYNONYMS.values()) <= {path[0] for path in ALL}
-    assert not set(SYNONYMS) & {path[0] for path in ALL}
+def test_the_completion_script_is_printed(run: Run) -> None:
+    """`--completion` needs no command."""
+    result = run("--completion", "zsh")
+    assert (ExitCode.OK, True) == (result.exit_code, "_RAFTCACHE_COMPLETE=zsh_complete" in result.stdout)
 
 
 def test_options_for_all_commands_may_stand_first(run: Run, admin: FakeAdmin) -> None:

@@ -35,7 +35,7 @@ def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
     assert ExitCode.NOT_FOUND == result.exit_code
     assert 2 == result.stdout.count(f"cluster {CLUSTER}: healthy")
     assert "slot 2780, shard 1" in result.stdout
-    for text in ("Did you mean put?", "Missing argument 'VALUE'", "no closing quotation", "has no node 'nobody'"):
+    for text in ("Did you mean `raftcache put`?", "Missing argument 'VALUE'", "no closing quotation", "has no node 'nobody'"):
         assert text in result.stderr, text
     assert connect.shell_clients is None, "the next command has its own"
 
@@ -114,7 +114,13 @@ def test_the_history_holds_no_secret(tmp_path: Path) -> None:
     readline = pytest.importorskip("readline")
     readline.clear_history()
     kept = ["put mail ada@example.com", "status --token-file ci.token"]
-    for line in ("import redis://:hunter2@host", kept[0], "put k rct_1_hunter2", "login --password=hunter2", kept[1]):
+    for line in (
+        "import redis://:hunter2@host",
+        kept[0],
+        "put k rct_1_hunter2",
+        "auth login --password=hunter2",
+        kept[1],
+    ):
         readline.add_history(line)
     shell._save_history(tmp_path / "history")
     readline.clear_history()

@@ -89,7 +89,7 @@ def test_ranges_and_cached_results_stay_in_their_namespace(cluster: Cluster) -> 
         run = cached(inside, ttl=3600, key="k", tags=["t"], fail_open=False)(lambda: next(runs))
         assert [0, 0] == [run(), run()]
         assert inside.random_key() in (b"{cached:k}", b"cached-tag:t")
-        command("del-range", "--all", "--yes", "--namespace=swept")
+        command("del", "--all", "--yes", "--namespace=swept")
         assert inside.random_key() is None
         assert outside.delete("spared")
 

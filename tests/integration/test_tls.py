@@ -325,7 +325,7 @@ def test_a_certificate_is_the_same_user_on_redis_and_http(tmp_path: Path, ours: 
         assert (None, False, None) == admitted("client-app")
         run("init", node.peer_address, "--shards", "1", "--admin", "ada", "--password-stdin")
         for name in ("n", "app"):
-            run("user", "add", name, "--role", "admin", "--no-password", "--certificate", name)
+            run("auth", "user", "add", name, "--role", "admin", "--no-password", "--certificate", name)
         wait_until(lambda: (True, False, True) == admitted("client-app"), "the user to be known", 60)
         assert (False,) * 3 == admitted("") == admitted("node-n")
     finally:

@@ -110,7 +110,7 @@ def test_new_operation_waits_for_its_level(nodes: InProcessCluster, monkeypatch:
     for operation in (NewPut(b"k", b"v"), Transaction(then=(NewPut(b"k", b"v"),))):
         refusal = nodes.ask(nodes[1], operation).result
         assert isinstance(refusal, UnsupportedVersion), f"{operation} was taken"
-        assert "raftcache upgrade" in refusal.message
+        assert "raftcache cluster upgrade" in refusal.message
     raise_level(nodes)
     nodes.until(lambda: {NEXT_LEVEL} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert isinstance(nodes.ask(nodes[1], NewPut(b"k", b"v")).result, WriteResult)

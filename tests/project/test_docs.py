@@ -20,6 +20,7 @@ import raftcache
 from docs.generate import pages
 from docs.website.sources import collect_sources
 from raftcache.catalog.settings import SETTINGS
+from raftcache.cli.suggestions import SYNONYMS
 from raftcache.config.settings import Config
 from raftcache.errors import RaftCacheError
 from raftcache.node.admin.findings import NOTICES, PROBLEMS
@@ -343,8 +344,10 @@ def wrong(words: list[str]) -> str:
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
 def test_every_command_exists_with_its_options(path: Path) -> None:
-    """Targets of make, and subcommands of `raftcache` down to the option."""
-    assert [] == [(" ".join(words), problem) for words in commands(path) if (problem := wrong(words))]
+    """Targets of make, and subcommands of `raftcache` down to the option. The changelog may use former names."""
+    former = [f"raftcache {name} " for names in SYNONYMS.values() for name in names if path.name == "CHANGELOG.md"]
+    current = [words for words in commands(path) if not f"{' '.join(words)} ".startswith(tuple(former))]
+    assert [] == [(" ".join(words), problem) for words in current if (problem := wrong(words))]
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk)
     """
     live(disk, stale=True)
     home = DiskNodeFiles(disk, start(disk), SMALL, fatal)
-    with pytest.raises(PreconditionFailed, match="raftcache recover"):
+    with pytest.raises(PreconditionFailed, match="raftcache debug recover"):
         home.save_plan(ClusterMetadata(ClusterId(6), 1))
     old_data = QuarantineGc(disk, "data")
     for cluster, members in ((CLUSTER, [OLD, NEW]), (ClusterId(6), [NEW]), (CLUSTER, []), (CLUSTER, [NEW])):

@@ -80,17 +80,17 @@ async def upgrade(context: NemesisContext) -> AsyncIterator[str]:
     cluster = context.cluster
     if not any(node.upgraded for node in context.nodes):
         if context.random.random() < 0.5:
-            await _rolling_restart(context, "upgrade", "--to", NEXT, "--keep-level")
-            await _rolling_restart(context, "upgrade", "--to", VERSION, upgraded=False)
-        await _rolling_restart(context, "upgrade", "--to", NEXT)
+            await _rolling_restart(context, "cluster", "upgrade", "--to", NEXT, "--keep-level")
+            await _rolling_restart(context, "cluster", "upgrade", "--to", VERSION, upgraded=False)
+        await _rolling_restart(context, "cluster", "upgrade", "--to", NEXT)
         await cluster.until(lambda info: info.feature_level == NEXT_LEVEL, "the new feature level")
         await cluster.speed_up_balancer()
-    await _rolling_restart(context, "restart")
+    await _rolling_restart(context, "cluster", "restart")
     yield f"all nodes run {NEXT}"
 
 
 async def _rolling_restart(context: NemesisContext, *words: str, upgraded: bool = True) -> None:
-    """Runs `raftcache upgrade` or `raftcache restart`, and restarts each node when the command asks for it, with random
+    """Runs `raftcache cluster upgrade` or `raftcache cluster restart`, and restarts each node when the command asks for it, with random
     faults.
     """
     await context.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)

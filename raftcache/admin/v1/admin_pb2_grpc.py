@@ -317,7 +317,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RecordRollingRestart(self, request, context):
-        """Records the progress of `raftcache upgrade` or `raftcache restart`. Refused if its job was cancelled, or another command drives one.
+        """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. Refused if its job was cancelled, or another command drives one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

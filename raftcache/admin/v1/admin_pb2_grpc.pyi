@@ -71,7 +71,7 @@ class AdminServiceStub:
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_admin_pb2.TransferLeaderRequest, _admin_pb2.TransferLeaderResponse]
     """Transfers the leadership of a shard to another voter."""
     RecordRollingRestart: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecordRollingRestartRequest, _admin_pb2.RecordRollingRestartResponse]
-    """Records the progress of `raftcache upgrade` or `raftcache restart`. Refused if its job was cancelled, or another command drives one."""
+    """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. Refused if its job was cancelled, or another command drives one."""
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaiseFeatureLevelRequest, _admin_pb2.RaiseFeatureLevelResponse]
     """Finishes an upgrade by enabling the new release's features. Refused while a node is down or runs an older release."""
     ChangeSetting: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeSettingRequest, _admin_pb2.ChangeSettingResponse]
@@ -145,7 +145,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     TransferLeader: _aio.UnaryUnaryMultiCallable[_admin_pb2.TransferLeaderRequest, _admin_pb2.TransferLeaderResponse]  # type: ignore[assignment]
     """Transfers the leadership of a shard to another voter."""
     RecordRollingRestart: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecordRollingRestartRequest, _admin_pb2.RecordRollingRestartResponse]  # type: ignore[assignment]
-    """Records the progress of `raftcache upgrade` or `raftcache restart`. Refused if its job was cancelled, or another command drives one."""
+    """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. Refused if its job was cancelled, or another command drives one."""
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaiseFeatureLevelRequest, _admin_pb2.RaiseFeatureLevelResponse]  # type: ignore[assignment]
     """Finishes an upgrade by enabling the new release's features. Refused while a node is down or runs an older release."""
     ChangeSetting: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeSettingRequest, _admin_pb2.ChangeSettingResponse]  # type: ignore[assignment]
@@ -312,7 +312,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RecordRollingRestartRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RecordRollingRestartResponse, _abc.Awaitable[_admin_pb2.RecordRollingRestartResponse]]:
-        """Records the progress of `raftcache upgrade` or `raftcache restart`. Refused if its job was cancelled, or another command drives one."""
+        """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. Refused if its job was cancelled, or another command drives one."""
 
     @_abc_1.abstractmethod
     def RaiseFeatureLevel(

@@ -1,9 +1,9 @@
 """The commands that manage access control.
 
 - `switch`: `raftcache auth`, which switches it on and off, and shows its state.
-- `user`: `raftcache user`.
-- `role`: `raftcache role`.
-- `token`: `raftcache token`.
+- `user`: `raftcache auth user`.
+- `role`: `raftcache auth role`.
+- `token`: `raftcache auth token`.
 - `rights`: the options that name rights, and their tables and JSON.
 - `calls`: sends a change and prints its outcome, or fetches all pages of a list.
 

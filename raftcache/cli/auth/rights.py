@@ -1,4 +1,4 @@
-"""The options with which `raftcache role` names rights, and the tables and JSON in which commands show them."""
+"""The options with which `raftcache auth role` names rights, and the tables and JSON in which commands show them."""
 
 import functools
 from collections.abc import Callable

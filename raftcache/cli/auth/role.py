@@ -1,4 +1,4 @@
-"""`raftcache role`: manages roles, which are named sets of rights."""
+"""`raftcache auth role`: manages roles, which are named sets of rights."""
 
 import re
 
@@ -23,8 +23,8 @@ def role() -> None:
     operator (changes the cluster, reads no data), monitor, backup, readwrite and readonly.
 
     \b
-    raftcache role create shop --read --write --db 0 --prefix shop:
-    raftcache user grant web shop
+    raftcache auth role create shop --read --write --db 0 --prefix shop:
+    raftcache auth user grant web shop
     """
 
 
@@ -39,9 +39,9 @@ def create(name: str, rights: Rights, target: Target, output: str) -> None:
     Options for namespaces, prefixes and channels may be repeated. The command may be repeated with the same options.
 
     \b
-    raftcache role create orders --read --write --namespace default --prefix order:
-    raftcache role create shop --read --write --db 0 --prefix shop: --channels shop: --scripts
-    raftcache role create team-a --admin --namespace 'team-a*'
+    raftcache auth role create orders --read --write --namespace default --prefix order:
+    raftcache auth role create shop --read --write --db 0 --prefix shop: --channels shop: --scripts
+    raftcache auth role create team-a --admin --namespace 'team-a*'
     """
     change = send_change(target, auth_pb2.CreateRoleRequest(name=name, rights=rights)).change
     change.warnings.extend(_warnings_of_missing_namespaces(target, rights))
@@ -57,8 +57,8 @@ def grant(name: str, rights: Rights, target: Target, output: str) -> None:
     """Add rights to a role.
 
     \b
-    raftcache role grant shop --read --db 0 --prefix prices:
-    raftcache role grant shop --scripts
+    raftcache auth role grant shop --read --db 0 --prefix prices:
+    raftcache auth role grant shop --scripts
     """
     _require_some(rights)
     change = send_change(target, auth_pb2.ChangeRoleRequest(name=name, grant=rights)).change
@@ -77,7 +77,7 @@ def revoke(name: str, rights: Rights, target: Target, output: str) -> None:
     Name each right as it was granted, with the same namespace and prefix. Open connections lose it too.
 
     \b
-    raftcache role revoke shop --write --db 0 --prefix shop:
+    raftcache auth role revoke shop --write --db 0 --prefix shop:
     """
     _require_some(rights)
     print_change(send_change(target, auth_pb2.ChangeRoleRequest(name=name, revoke=rights)).change, output)
@@ -91,7 +91,7 @@ def delete(name: str, target: Target, output: str) -> None:
     """Delete a role, and take it from all its users.
 
     \b
-    raftcache role delete shop
+    raftcache auth role delete shop
     """
     print_change(send_change(target, auth_pb2.DeleteRoleRequest(name=name)).change, output)
 
@@ -103,8 +103,8 @@ def list_(target: Target, output: str) -> None:
     """List the roles with their rights.
 
     \b
-    raftcache role list
-    raftcache role list -o json | jq -r '.roles[] | select(.builtin | not) | .name'
+    raftcache auth role list
+    raftcache auth role list -o json | jq -r '.roles[] | select(.builtin | not) | .name'
     """
     roles = fetch_all(target, auth_pb2.ListRolesRequest(), "roles")
     if output == JSON:
@@ -122,7 +122,7 @@ def show(name: str, target: Target, output: str) -> None:
     """Show the rights of one role.
 
     \b
-    raftcache role show operator
+    raftcache auth role show operator
     """
     if not name:
         raise click.UsageError("the name is empty")

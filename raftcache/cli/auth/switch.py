@@ -14,15 +14,15 @@ from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, outpu
 
 @click.group()
 def auth() -> None:
-    """Switch access control on or off, and show its state.
+    """Sign in, and manage users, roles and tokens.
 
-    While it is off, everybody may do everything, and any credentials are accepted. So add users and give clients their
+    While access control is off, everybody may do everything, and any credentials are accepted. So add users and give clients their
     passwords first, and then switch it on.
 
     \b
-    raftcache user add ada --role admin
+    raftcache auth user add ada --role admin
     raftcache auth enable --user ada
-    raftcache auth status --user ada
+    raftcache auth login --user ada
     """
 
 

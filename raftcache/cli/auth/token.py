@@ -1,4 +1,4 @@
-"""`raftcache token`: manages API tokens, which sign in as a user until they expire."""
+"""`raftcache auth token`: manages API tokens, which sign in as a user until they expire."""
 
 import click
 
@@ -19,7 +19,7 @@ def token() -> None:
     their password. Admins manage all tokens, and other users their own.
 
     \b
-    raftcache token create web --expires 30d > web.token
+    raftcache auth token create web --expires 30d > web.token
     raftcache get greeting --token-file web.token
     """
 
@@ -44,8 +44,8 @@ def create(user: str, expires: int | None, description: str, target: Target, out
     Who is no admin must be signed in by password or certificate, and gets at most 90 days.
 
     \b
-    raftcache token create web --description 'shop on web-1' > web.token
-    raftcache token create prometheus --expires 365d -o json | jq -r .token
+    raftcache auth token create web --description 'shop on web-1' > web.token
+    raftcache auth token create prometheus --expires 365d -o json | jq -r .token
     """
     require_private_connection(target)
     # The token is drawn here, so that a call that is sent twice creates one.
@@ -67,10 +67,10 @@ def create(user: str, expires: int | None, description: str, target: Target, out
 def revoke(token_id: str, target: Target, output: str) -> None:
     """Revoke a token, also for open connections.
 
-    ID is what `raftcache token list` shows. It is also the part of the token between the two underscores.
+    ID is what `raftcache auth token list` shows. It is also the part of the token between the two underscores.
 
     \b
-    raftcache token revoke 3f9a1c0b77de
+    raftcache auth token revoke 3f9a1c0b77de
     """
     request = auth_pb2.RevokeTokenRequest(id=token_id_of(token_id.encode()) or token_id)
     print_change(send_change(target, request).change, output)
@@ -84,8 +84,8 @@ def list_(user: str, target: Target, output: str) -> None:
     """List the tokens of one user or of all, without their secrets.
 
     \b
-    raftcache token list
-    raftcache token list web -o json | jq -r '.tokens[].expires'
+    raftcache auth token list
+    raftcache auth token list web -o json | jq -r '.tokens[].expires'
     """
     tokens = fetch_all(target, auth_pb2.ListTokensRequest(user=user), "tokens")
     if output == JSON:

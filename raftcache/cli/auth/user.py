@@ -1,4 +1,4 @@
-"""`raftcache user`: manages users, their roles and their passwords."""
+"""`raftcache auth user`: manages users, their roles and their passwords."""
 
 from pathlib import Path
 from typing import Any
@@ -29,8 +29,8 @@ def user() -> None:
     password is the user `default`.
 
     \b
-    raftcache user add ada --role admin
-    raftcache user add web --role readwrite --generate-password > web.password
+    raftcache auth user add ada --role admin
+    raftcache auth user add web --role readwrite --generate-password > web.password
     """
 
 
@@ -59,10 +59,10 @@ def add(
     the same roles and password.
 
     \b
-    raftcache user add ada --role admin
-    raftcache user add web --role shop --generate-password > web.password
-    raftcache user add prometheus --role monitor --no-password
-    raftcache user add billing --role readwrite --certificate billing.example.com
+    raftcache auth user add ada --role admin
+    raftcache auth user add web --role shop --generate-password > web.password
+    raftcache auth user add prometheus --role monitor --no-password
+    raftcache auth user add billing --role readwrite --certificate billing.example.com
     """
     if no_password and password_source.is_given:
         raise click.UsageError("--no-password contradicts the option that names a password")
@@ -98,9 +98,9 @@ def password(
     the new one, move all clients to it, and then remove the old one. Who is no admin must know the present password.
 
     \b
-    raftcache user password
-    raftcache user password web --add --generate-password > web.password.new
-    raftcache user password web --remove-old
+    raftcache auth user password
+    raftcache auth user password web --add --generate-password > web.password.new
+    raftcache auth user password web --remove-old
     """
     removes = remove_old or remove_all
     if add_new + remove_old + remove_all > 1 or (removes and password_source.is_given):
@@ -142,8 +142,8 @@ def grant(name: str, roles: tuple[str, ...], certificate: str | None, target: Ta
     """Give roles, or a certificate name, to a user.
 
     \b
-    raftcache user grant web shop readonly
-    raftcache user grant web --certificate web.example.com
+    raftcache auth user grant web shop readonly
+    raftcache auth user grant web --certificate web.example.com
     """
     if certificate == "" or not (roles or certificate):
         raise click.UsageError("name a role, or --certificate NAME")
@@ -163,7 +163,7 @@ def revoke(name: str, roles: tuple[str, ...], certificate: bool, target: Target,
     Open connections lose the rights too. The last admin keeps its role.
 
     \b
-    raftcache user revoke web readonly
+    raftcache auth user revoke web readonly
     """
     if not (roles or certificate):
         raise click.UsageError("name a role, or --certificate")
@@ -181,7 +181,7 @@ def delete(name: str, target: Target, output: str) -> None:
     Its open connections lose all rights, and its keys stay. The last admin cannot be deleted while access control is on.
 
     \b
-    raftcache user delete web
+    raftcache auth user delete web
     """
     print_change(send_change(target, auth_pb2.DeleteUserRequest(name=name)).change, output)
 
@@ -193,8 +193,8 @@ def list_(target: Target, output: str) -> None:
     """List the users with their roles.
 
     \b
-    raftcache user list
-    raftcache user list -o json | jq -r '.users[] | select(.passwords == 2) | .name'
+    raftcache auth user list
+    raftcache auth user list -o json | jq -r '.users[] | select(.passwords == 2) | .name'
     """
     users = fetch_all(target, auth_pb2.ListUsersRequest(), "users")
     if output == JSON:
@@ -211,7 +211,7 @@ def show(name: str, target: Target, output: str) -> None:
     """Show one user, with all its rights and its tokens.
 
     \b
-    raftcache user show web
+    raftcache auth user show web
     """
     if not name:
         raise click.UsageError("the name is empty")

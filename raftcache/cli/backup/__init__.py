@@ -7,5 +7,5 @@
 - `restore`: verifies a backup and writes its keys into a new cluster.
 - `namespace_restore`: restores one namespace of a backup into a cluster that is in use.
 - `saved_keys`: reads the keys and collections of one namespace out of a backup.
-- `recover`: `raftcache recover`, which builds a backup from the data directories of stopped nodes.
+- `recover`: `raftcache debug recover`, which builds a backup from the data directories of stopped nodes.
 """

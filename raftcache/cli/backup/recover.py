@@ -1,4 +1,4 @@
-"""`raftcache recover`: builds a backup from the data directories of a cluster that has lost a majority, to be restored
+"""`raftcache debug recover`: builds a backup from the data directories of a cluster that has lost a majority, to be restored
 into a new cluster.
 """
 
@@ -56,8 +56,8 @@ def recover(
     The backup gets the newest users, roles and tokens that the directories hold. Later revocations are undone.
 
     \b
-    raftcache recover ./n1 ./n4 --dry-run
-    raftcache recover ./n1 ./n4 --to ./rescued
+    raftcache debug recover ./n1 ./n4 --dry-run
+    raftcache debug recover ./n1 ./n4 --to ./rescued
     raftcache backup restore ./rescued --endpoints 10.0.1.1:7400
     """
     from raftcache.server.offline.unsafe_recovery import UnsafeRecovery
@@ -115,7 +115,7 @@ def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTa
 
 
 def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
-    """Returns the report of `raftcache recover` as text: how far each surviving data directory reaches in each shard,
+    """Returns the report of `raftcache debug recover` as text: how far each surviving data directory reaches in each shard,
     and what can be rescued of the shard and what may be missing.
     """
     held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]

@@ -8,7 +8,7 @@
 - `node`: `raftcache node`, which adds, drains, replaces and removes nodes.
 - `shard`: `raftcache shard list` and `locate`.
 - `replicas`: `raftcache shard replicas`, which changes the members of one shard.
-- `leader`: `raftcache leader transfer`.
+- `leader`: `raftcache shard transfer-leader`.
 - `jobs`: `raftcache jobs`, and the options of every command that submits a job.
 - `job_view`: formats jobs, and waits for one to end.
 - `settings`: `raftcache cluster show` and `set`.

@@ -124,7 +124,7 @@ def init(
         return
     click.echo(f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it")
     if admin_name:
-        click.echo(f"Access control is on: `raftcache login --user {admin_name}` signs you in.")
+        click.echo(f"Access control is on: `raftcache auth login --user {admin_name}` signs you in.")
     if for_restore:
         click.echo("It refuses clients until `raftcache backup restore` has ended.")
     if shards is not None and cluster is not None and shards < len(cluster.nodes):
@@ -180,7 +180,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
         raise CliError(
             f"these nodes already form cluster {cluster.cluster}, and its access control is off; nothing was changed",
             code=ExitCode.PRECONDITION,
-            hint=f"`raftcache user add {request.admin} --role admin` and `raftcache auth enable` switch it on",
+            hint=f"`raftcache auth user add {request.admin} --role admin` and `raftcache auth enable` switch it on",
         )
     found = sum(bool(shard.ranges) for shard in cluster.shards)
     if request.shards not in (0, found):

@@ -25,7 +25,7 @@ def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2
     """
     found = admin.job(name, steps=steps)
     if not found.HasField("job"):
-        hint = "`raftcache jobs list` and `raftcache jobs history` show those that it remembers"
+        hint = "`raftcache jobs list` and `raftcache jobs list --ended` show those that it remembers"
         raise CliError(f"the cluster has no job {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
     return found
 

@@ -100,33 +100,18 @@ def jobs() -> None:
 
 
 @jobs.command("list")
+@click.option("--ended", is_flag=True, help="List the jobs that have ended instead.")
 @target_options
 @output_option
-def list_(target: Target, output: str) -> None:
+def list_(ended: bool, target: Target, output: str) -> None:
     """List the open jobs, and what each waits for.
+
+    Of the jobs that have ended, the cluster keeps the last 100 that operators submitted, and the last 100 others.
 
     \b
     raftcache jobs list
+    raftcache jobs list --ended -o json | jq '.jobs[] | select(.by == "planner") | .reason'
     """
-    _list(target, output, ended=False)
-
-
-@jobs.command()
-@target_options
-@output_option
-def history(target: Target, output: str) -> None:
-    """List the jobs that have ended.
-
-    The cluster keeps the last 100 jobs that operators submitted, and the last 100 others.
-
-    \b
-    raftcache jobs history -o json | jq '.jobs[] | select(.by == "planner") | .reason'
-    """
-    _list(target, output, ended=True)
-
-
-def _list(target: Target, output: str, *, ended: bool) -> None:
-    """Prints the cluster's open jobs, or with `ended` those that have ended."""
     with translate_errors(writes=False), AdminClient(target) as admin:
         listed = admin.jobs(ended=ended)
     if output == JSON:

@@ -1,4 +1,4 @@
-"""`raftcache leader`: transfers the leadership of a shard without failing a request."""
+"""`raftcache shard transfer-leader`: transfers the leadership of a shard without failing a request."""
 
 import click
 
@@ -10,24 +10,19 @@ from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
 
-@click.group()
-def leader() -> None:
-    """Transfer the leadership of shards."""
-
-
-@leader.command()
+@click.command("transfer-leader")
 @click.argument("shard", type=click.IntRange(0, 2**31))
 @click.option("--to", "to", metavar="NODE", help="The new leader. Default: the voter that is most up to date.")
 @target_options
 @output_option
-def transfer(shard: int, to: str | None, target: Target, output: str) -> None:
-    """Transfer the leadership of SHARD to another of its voters.
+def transfer_leader(shard: int, to: str | None, target: Target, output: str) -> None:
+    """Transfer the leadership of SHARD to another voter.
 
     Returns when the other node leads. Later the cluster may move the leadership again, to keep leaders spread over the nodes.
 
     \b
-    raftcache leader transfer 3
-    raftcache leader transfer 3 --to n2
+    raftcache shard transfer-leader 3
+    raftcache shard transfer-leader 3 --to n2
     """
     with translate_errors(writes=True), AdminClient(target) as admin:
         cluster = admin.cluster()

@@ -143,13 +143,13 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
     """Drop a namespace with all its keys.
 
     The command says how many there are, and asks. They disappear at once; their space is freed in the background.
-    To delete only the keys, use `raftcache del-range --all --namespace NAME`.
+    To delete only the keys, use `raftcache del --all --namespace NAME`.
 
     \b
     raftcache namespace drop sessions
     """
     if name in ("", "default"):
-        raise click.UsageError("the default namespace cannot be dropped; `raftcache del-range --all` deletes its keys")
+        raise click.UsageError("the default namespace cannot be dropped; `raftcache del --all` deletes its keys")
     # A script may repeat the command after the namespace is gone.
     with translate_errors(writes=False), suppress(NamespaceNotFound) if yes else nullcontext():
         confirm(losses.of_drop(fetch_namespace(name, target)), yes=yes)

@@ -19,13 +19,15 @@ from raftcache.config.load import section_fields, section_names
 
 @click.group()
 def cluster() -> None:
-    """Show and change settings of the whole cluster.
+    """Change settings, show the load, upgrade or restart.
 
-    All nodes share them, unlike those in a node's file (`raftcache config`).
+    All nodes share these settings, unlike those in a node's file (`raftcache config`).
 
     \b
     raftcache cluster show
     raftcache cluster set heal.after 30m
+    raftcache cluster top
+    raftcache cluster upgrade --dry-run
     """
 
 

@@ -6,7 +6,7 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.jobs import JobOptions, job_options
-from raftcache.cli.cluster.replicas import CALL_SECONDS, replicas
+from raftcache.cli.cluster.replicas import CALL_SECONDS
 from raftcache.cli.cluster.status_view import find_shard, node_name, shard_document, shards_text
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
@@ -23,7 +23,7 @@ from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, wr
 
 @click.group()
 def shard() -> None:
-    """List and split shards, locate keys, change replicas.
+    """List and split shards, and move replicas and leaders.
 
     \b
     raftcache shard list
@@ -113,6 +113,3 @@ def split(number: int, at: int | None, by: str | None, options: JobOptions) -> N
             find_shard(admin.cluster(), number)
         submitted = admin.split_shard(request)
     options.show_outcome("split", {"shard": number, "at": submitted.at}, submitted.description, [submitted.job])
-
-
-shard.add_command(replicas)

@@ -1,13 +1,13 @@
 """The commands that read and write keys through the Python client.
 
-- `keys`: `get`, `put`, `del`, `cas`, `incr` and `append`.
-- `ttl`: `ttl`, `touch` and `persist`.
+- `keys`: `get`, `put`, `del` and `incr`.
+- `ttl`: `raftcache ttl`.
 - `scan`: `raftcache scan`.
-- `ranges`: `del-range` and `random-key`.
+- `ranges`: deletes a range of keys, for `del`.
 - `transaction`: `raftcache txn`, and its JSON format.
 - `watch`: `raftcache watch`.
 - `lease`: `raftcache lease`.
 - `lock`: `raftcache lock`, which runs a program under a distributed lock.
-- `bench`: `raftcache bench`, a simple load generator.
+- `bench`: `raftcache debug bench`, a simple load generator.
 - `latencies`: the latency histogram of `bench`.
 """

@@ -1,4 +1,4 @@
-"""`raftcache bench`: a closed-loop load generator, in which each client has one request in flight.
+"""`raftcache debug bench`: a closed-loop load generator, in which each client has one request in flight.
 
 Rules of this file:
 - It touches only its own keys, under a random prefix, and removes them at the end.
@@ -121,9 +121,9 @@ def bench(
     ends it early, with a report. It asks first if its keys would evict others. Exit code 1: there were errors.
 
     \b
-    raftcache bench
-    raftcache bench --clients 64 --duration 30s --read-ratio 0.9
-    raftcache bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
+    raftcache debug bench
+    raftcache debug bench --clients 64 --duration 30s --read-ratio 0.9
+    raftcache debug bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")

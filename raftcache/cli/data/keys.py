@@ -1,4 +1,4 @@
-"""The basic commands on keys: `get`, `put`, `del`, `cas`, `incr` and `append`.
+"""The basic commands on keys: `get`, `put`, `del` and `incr`.
 
 Rules of this file:
 - Input is stored byte for byte, and a pipe gets exactly the stored bytes.
@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import click
 
+from raftcache.cli.data.ranges import delete_range
 from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
@@ -32,6 +33,7 @@ from raftcache.cli.toolkit.options import (
     take_key,
     take_keys,
     text_bytes,
+    yes_option,
 )
 from raftcache.cli.toolkit.output import (
     JSON,
@@ -227,6 +229,9 @@ def keys_not_found(keys: list[bytes], hint: str = "") -> CliError:
 @click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
 @ttl_options(replaces=True)
 @click.option("--lease", type=parse_uint64, metavar="ID", help="Delete the key when this lease ends.")
+@click.option("--append", is_flag=True, help="Add VALUE to the end of the key's value, and print the new length.")
+@click.option("--if-value", type=text_bytes, metavar="TEXT", help="Only if the key has this value (compare-and-swap).")
+@click.option("--if-value-file", type=click.Path(path_type=Path), help="The same, with the content of this file.")
 @condition_options
 @keys_options
 @output_option
@@ -237,12 +242,16 @@ def put(
     expiry: dict[str, Any],
     conditions: dict[str, Any],
     lease: int | None,
+    append: bool,
+    if_value: bytes | None,
+    if_value_file: Path | None,
     target: Target,
     output: str,
 ) -> None:
     """Write one key. When it returns, a majority has the value on disk.
 
     Without VALUE and --file, the value is standard input. Put `--` before a VALUE that begins with a dash.
+    --append creates a key that is absent; only then does --ttl apply.
 
     \b
     raftcache put greeting hello
@@ -251,19 +260,43 @@ def put(
     date | raftcache put now
     raftcache put lock me --if-absent            exit code 6 if the key exists
     raftcache put config new --if-version 3      only if nobody changed it
+    raftcache put state closed --if-value open   compare-and-swap
+    raftcache put trail:ada /home --append
     raftcache put -- offset -5
     """
+    if sum((append, if_value is not None, if_value_file is not None, _any_given(conditions))) > 1:
+        raise click.UsageError("--append, --if-value, --if-value-file and the other conditions exclude each other")
+    if append and (expiry.pop("keep_ttl") or lease is not None):
+        raise click.UsageError("--append keeps the key's TTL and lease, so it takes neither --keep-ttl nor --lease")
     left = list(words)
     key = take_key(left, key_b64)
+    expected = if_value if if_value_file is None else read_file(if_value_file)
     value = take_value(left, file)
-    write_key("put", key, target, output, lambda client: client.put(key, value, lease=lease, **expiry, **conditions))
+    if append:
+        _append(key, value, expiry, target, output)
+    elif expected is not None:
+        write_key(key, target, output, lambda client: client.cas(key, expected, value, lease=lease, **expiry))
+    else:
+        write_key(key, target, output, lambda client: client.put(key, value, lease=lease, **expiry, **conditions))
 
 
-def write_key(
-    name: str, key: bytes, target: Target, output: str, write: Callable[[Client], PutResult | CasResult]
-) -> None:
-    """Calls `write` with a client, and prints the shard and revision of the write. `name` is the schema of the JSON
-    output.
+def _any_given(conditions: dict[str, Any]) -> bool:
+    """Returns whether the command line has one of the `condition_options`. `--if-version 0` is one."""
+    return any(value is not None and value is not False for value in conditions.values())
+
+
+def _append(key: bytes, value: bytes, expiry: dict[str, Any], target: Target, output: str) -> None:
+    """Adds `value` to the end of the key's value, and prints the new length."""
+    with translate_errors(writes=True), open_client(target) as client:
+        length = client.append(key, value, **expiry)
+    if output == JSON:
+        write_json("append", {"key": bytes_document(key), "length": length})
+    else:
+        click.echo(str(length))
+
+
+def write_key(key: bytes, target: Target, output: str, write: Callable[[Client], PutResult | CasResult]) -> None:
+    """Calls `write` with a client, and prints the shard and revision of the write.
 
     Raises: `CliError`, with exit code 6 if a condition did not hold.
     """
@@ -271,12 +304,12 @@ def write_key(
         try:
             result = write(client)
         except ConditionFailed as error:
-            raise _condition_failed(name, key, error.current, output) from error
+            raise _condition_failed("put", key, error.current, output) from error
     if isinstance(result, CasResult) and not result.succeeded:
-        raise _condition_failed(name, key, result.current, output)
+        raise _condition_failed("put", key, result.current, output)
     if output == JSON:
         document = {"key": bytes_document(key), "succeeded": True}
-        write_json(name, {**document, "shard": result.shard, "revision": str(result.revision)})
+        write_json("put", {**document, "shard": result.shard, "revision": str(result.revision)})
     else:
         click.echo(f"ok (shard {result.shard}, revision {result.revision})")
 
@@ -322,9 +355,14 @@ def _abbreviate(value: bytes) -> str:
 
 
 @click.command("del", cls=TextCommand)
-@click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
+@click.argument("words", metavar="[KEY...]", nargs=-1, shell_complete=complete_key)
 @key_option
 @click.option("--ignore-missing", is_flag=True, help="Exit with 0 even if a key does not exist.")
+@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Delete the keys that begin with this.")
+@click.option("--from", "start", type=text_bytes, metavar="KEY", help="Delete the keys from this one on.")
+@click.option("--to", "end", type=text_bytes, metavar="KEY", help="Delete the keys before this one.")
+@click.option("--all", "everything", is_flag=True, help="Delete every key of the namespace.")
+@yes_option
 @condition_options
 @keys_options
 @output_option
@@ -332,19 +370,37 @@ def delete(
     words: tuple[str, ...],
     key_b64: bytes | None,
     ignore_missing: bool,
+    prefix: bytes | None,
+    start: bytes | None,
+    end: bytes | None,
+    everything: bool,
+    yes: bool,
     conditions: dict[str, Any],
     target: Target,
     output: str,
 ) -> None:
-    """Delete keys. Exit code 3: a key did not exist.
+    """Delete keys, by name or by range. Exit code 3: a named key did not exist.
 
     Several keys are deleted one after the other, until a condition does not hold.
+
+    For a range, the command first counts the keys and asks, unless --yes is given. It works in small steps and is not
+    atomic; keys that are created meanwhile stay. If it is interrupted, run it again.
 
     \b
     raftcache del greeting
     raftcache del greeting farewell --ignore-missing
     raftcache del lock --if-version 1
+    raftcache del --prefix session:
+    raftcache del --from log:2025 --to log:2026 --yes
     """
+    # --yes belongs to a range. If `del --yes "$key"` worked, a key named `--all` would delete everything unasked.
+    if yes or everything or (prefix, start, end) != (None, None, None):
+        if words or key_b64 is not None or ignore_missing or _any_given(conditions):
+            raise click.UsageError(
+                "--prefix, --from, --to, --all and --yes are for a range, which takes no KEY, condition or --ignore-missing"
+            )
+        delete_range(target, output, prefix=prefix, start=start, end=end, everything=everything, yes=yes)
+        return
     missing = []
     keys = take_keys(words, key_b64)
     with translate_errors(writes=True), open_client(target) as client:
@@ -364,50 +420,6 @@ def delete(
         raise keys_not_found(missing, redis_hint(target))
     if missing and output != JSON:
         note(keys_not_found(missing).message)
-
-
-@click.command(cls=TextCommand)
-@click.argument("words", metavar="KEY [EXPECTED] [NEW]", nargs=-1, shell_complete=complete_key)
-@key_option
-@click.option("--if-absent", is_flag=True, help="Write only if the key does not exist; leave EXPECTED out.")
-@click.option("--expected-file", type=click.Path(path_type=Path), help="Read EXPECTED from this file.")
-@click.option("--file", type=click.Path(path_type=Path), help="Read NEW from this file; - is standard input.")
-@ttl_options(replaces=True)
-@keys_options
-@output_option
-def cas(
-    words: tuple[str, ...],
-    key_b64: bytes | None,
-    if_absent: bool,
-    expected_file: Path | None,
-    file: Path | None,
-    expiry: dict[str, Any],
-    target: Target,
-    output: str,
-) -> None:
-    """Replace a value if it is the expected one.
-
-    Set KEY to NEW if its current value equals EXPECTED. Exit code 6: it does not, and nothing was changed. Without NEW and --file, the
-    new value is standard input.
-
-    \b
-    raftcache cas state open closed
-    raftcache cas lock me --if-absent
-    raftcache cas blob --expected-file old.bin --file new.bin
-    """
-    left = list(words)
-    key = take_key(left, key_b64)
-    expected: bytes | None = None
-    if expected_file is not None:
-        if if_absent:
-            raise click.UsageError("--if-absent and --expected-file exclude each other")
-        expected = read_file(expected_file)
-    elif not if_absent:
-        if not left:
-            raise click.UsageError("Missing argument 'EXPECTED'; --if-absent expects that there is no such key.")
-        expected = text_bytes(left.pop(0))
-    value = take_value(left, file)
-    write_key("cas", key, target, output, lambda client: client.cas(key, expected, value, **expiry))
 
 
 # A negative number must not be parsed as an option. `parse_int64` refuses other unknown words that begin with a dash.
@@ -461,37 +473,3 @@ def incr(
         write_json("number", {"key": bytes_document(key), "value": str(number)})
     else:
         click.echo(str(number))
-
-
-@click.command(cls=TextCommand)
-@click.argument("words", metavar="KEY [VALUE]", nargs=-1, shell_complete=complete_key)
-@key_option
-@click.option("--file", type=click.Path(path_type=Path), help="Read VALUE from this file; - is standard input.")
-@ttl_options(replaces=False)
-@keys_options
-@output_option
-def append(
-    words: tuple[str, ...],
-    key_b64: bytes | None,
-    file: Path | None,
-    expiry: dict[str, Any],
-    target: Target,
-    output: str,
-) -> None:
-    """Add bytes to the end of a value.
-
-    Prints the new length. An absent key is created. Without VALUE and --file, the bytes are standard input.
-
-    \b
-    raftcache append trail:ada /home --ttl 1d
-    """
-
-    left = list(words)
-    key = take_key(left, key_b64)
-    value = take_value(left, file)
-    with translate_errors(writes=True), open_client(target) as client:
-        length = client.append(key, value, **expiry)
-    if output == JSON:
-        write_json("append", {"key": bytes_document(key), "length": length})
-    else:
-        click.echo(str(length))

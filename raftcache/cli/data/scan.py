@@ -7,9 +7,10 @@ import click
 
 from raftcache.cli.data.keys import consistency_option, entry_document, printable_value
 from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import JSON, note, output_option, printable, write_json
+from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, write_json
 from raftcache.client import Entry
 from raftcache.client.model.options import Consistency
 
@@ -27,6 +28,7 @@ LIMIT = 1_000
 )
 @click.option("--keys-only", is_flag=True, help="Show no values.")
 @click.option("--count", "only_count", is_flag=True, help="Show only the number of keys.")
+@click.option("--random", "only_random", is_flag=True, help="Show one random key; exit code 3 if there is none.")
 @consistency_option
 @keys_options
 @output_option
@@ -38,6 +40,7 @@ def scan(
     limit: int,
     keys_only: bool,
     only_count: bool,
+    only_random: bool,
     consistency: Consistency,
     target: Target,
     output: str,
@@ -56,6 +59,11 @@ def scan(
     """
 
     prefix = _one_prefix(words, prefix)
+    if only_random:
+        if (prefix, start, end) != (None, None, None) or only_count or limit != LIMIT or consistency == "stale":
+            raise click.UsageError("--random picks one of all keys; it takes no range, --count, --limit or stale read")
+        _print_random_key(target, output)
+        return
     if prefix is not None and (start is not None or end is not None):
         raise click.UsageError("give either a prefix, or --from and --to")
     with translate_errors(writes=False), open_client(target, consistency) as client:
@@ -79,6 +87,18 @@ def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
     if len(words) > 1 or (words and prefix is not None):
         raise click.UsageError("give one prefix, as PREFIX or with --prefix")
     return text_bytes(words[0]) if words else prefix
+
+
+def _print_random_key(target: Target, output: str) -> None:
+    """Prints a random key of the namespace. Raises: `CliError` if it is empty."""
+    with translate_errors(writes=False), open_client(target) as client:
+        key = client.random_key()
+    if output == JSON:
+        write_json("random-key", {"key": None if key is None else bytes_document(key)})
+    elif key is not None:
+        click.echo(printable(key))
+    if key is None:
+        raise CliError("there are no keys", code=ExitCode.NOT_FOUND)
 
 
 def _print_count(count: int, output: str) -> None:

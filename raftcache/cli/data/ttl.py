@@ -1,4 +1,4 @@
-"""`raftcache ttl`, `touch` and `persist`: show, change and remove the TTL of a key."""
+"""`raftcache ttl`: shows, changes or removes the TTL of a key."""
 
 import math
 from datetime import datetime
@@ -13,7 +13,6 @@ from raftcache.cli.toolkit.options import (
     TextCommand,
     key_option,
     keys_options,
-    reject_extra_arguments,
     take_key,
 )
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
@@ -23,19 +22,36 @@ from raftcache.cli.toolkit.ttl_options import parse_ttl, sliding_option
 @click.command(cls=TextCommand)
 @click.argument("words", metavar="KEY", nargs=-1, shell_complete=complete_key)
 @key_option
+@click.option("--set", "new", type=parse_ttl, metavar="TTL", help="Give the key this TTL; `never` removes it.")
+@sliding_option
 @keys_options
 @output_option
-def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: str) -> None:
-    """Show how long a key has left to live.
+def ttl(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    new: float | datetime | None,
+    sliding: bool,
+    target: Target,
+    output: str,
+) -> None:
+    """Show or change how long a key has left to live.
 
-    Prints seconds, or `never`. Exit code 3: the key does not exist. A sliding TTL is not renewed.
+    Prints seconds, or `never`, and does not renew a sliding TTL. With --set, the key's value and version stay. Exit
+    code 3: the key does not exist.
 
     \b
     raftcache ttl session:7
+    raftcache ttl session:7 --set 30m --sliding
+    raftcache ttl offer --set 2030-01-01T00:00Z
+    raftcache ttl offer --set never
     """
     left = list(words)
     key = take_key(left, key_b64)
-    reject_extra_arguments(left)
+    if left or (sliding and new is None):
+        raise click.UsageError("give one key; `raftcache ttl KEY --set TTL` changes its TTL")
+    if new is not None:
+        _touch(key, new, target, output, sliding=sliding)
+        return
     with translate_errors(writes=False), open_client(target) as client:
         seconds = client.ttl(key)
     if output == JSON:
@@ -45,49 +61,6 @@ def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: s
         click.echo("never" if seconds == math.inf else f"{seconds:.3f}")
     if seconds is None:
         raise keys_not_found([key], redis_hint(target))
-
-
-@click.command(cls=TextCommand)
-@click.argument("words", metavar="KEY TTL", nargs=-1, shell_complete=complete_key)
-@key_option
-@sliding_option
-@keys_options
-@output_option
-def touch(words: tuple[str, ...], key_b64: bytes | None, sliding: bool, target: Target, output: str) -> None:
-    """Give a key another TTL.
-
-    Its value and version stay. Exit code 3: the key does not exist.
-
-    \b
-    raftcache touch session:7 30m --sliding
-    raftcache touch offer 2030-01-01T00:00Z
-    """
-    left = list(words)
-    key = take_key(left, key_b64)
-    if not left:
-        raise click.UsageError("Missing argument 'TTL', such as 30s or 7d.")
-    new = parse_ttl(left.pop(0))
-    reject_extra_arguments(left)
-    _touch(key, new, target, output, sliding=sliding)
-
-
-@click.command(cls=TextCommand)
-@click.argument("words", metavar="KEY", nargs=-1, shell_complete=complete_key)
-@key_option
-@keys_options
-@output_option
-def persist(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: str) -> None:
-    """Remove the TTL of a key.
-
-    Exit code 3: the key does not exist.
-
-    \b
-    raftcache persist offer
-    """
-    left = list(words)
-    key = take_key(left, key_b64)
-    reject_extra_arguments(left)
-    _touch(key, math.inf, target, output, sliding=False)
 
 
 def _touch(key: bytes, new: float | datetime, target: Target, output: str, *, sliding: bool) -> None:

@@ -72,6 +72,6 @@ def access_results(
     ]
     if ends_ms:
         text = f"{plural(len(ends_ms), 'token')} will expire soon, the first at {format_timestamp(min(ends_ms))[:16]}"
-        found.append(CheckResult("access", WARNING, text, "replace them; `raftcache token list` shows which"))
+        found.append(CheckResult("access", WARNING, text, "replace them; `raftcache auth token list` shows which"))
     summary = f"on; {plural(status.users, 'user')}" if status.enabled else "off: every client may do everything"
     return found or [CheckResult("access", OK, summary)]

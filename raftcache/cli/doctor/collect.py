@@ -111,7 +111,7 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
             "cluster", OK, f"{len(cluster.nodes)} nodes; tolerates {plural(cluster.failure_tolerance, 'node failure')}"
         )
     yield from _check_notices(cluster)
-    advice = "finish the upgrade with `raftcache upgrade`"
+    advice = "finish the upgrade with `raftcache cluster upgrade`"
     if told := describe_differences([(node.name, node.version) for node in cluster.nodes if node.alive]):
         yield CheckResult("versions", WARNING, f"the release is {told}", advice)
     elif all(node.feature_level > cluster.feature_level for node in cluster.nodes):

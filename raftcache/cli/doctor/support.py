@@ -1,4 +1,4 @@
-"""`raftcache support`: collects diagnostics for a bug report."""
+"""`raftcache debug bundle`: collects diagnostics for a bug report."""
 
 from pathlib import Path
 
@@ -12,16 +12,7 @@ from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
 
-@click.group()
-def support() -> None:
-    """Collect what a bug report needs.
-
-    \b
-    raftcache support bundle
-    """
-
-
-@support.command()
+@click.command()
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
 @target_options
 @output_option
@@ -34,8 +25,8 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
     namespaces. Nodes that do not respond are listed as missing; --timeout applies to each node. Nothing is uploaded.
 
     \b
-    raftcache support bundle                 raftcache-support-TIME.zip
-    raftcache support bundle outage.zip
+    raftcache debug bundle                 raftcache-support-TIME.zip
+    raftcache debug bundle outage.zip
     """
     path = file or default_path()
     with translate_errors(writes=False), AdminClient(target) as admin:

@@ -1,33 +1,21 @@
-"""`raftcache help`, `raftcache version` and `raftcache completion`."""
+"""`raftcache help` and `raftcache debug version`."""
 
 import difflib
 import platform
 
 import click
-from click.shell_completion import get_completion_class
 
+from raftcache.cli.suggestions import find_command, subcommand_names, suggestion
 from raftcache.cli.terminal import WIDTH, encodable, output_width
 from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
 from raftcache.version import BUILD, VERSION
-
-
-def _find_command(ctx: click.Context, words: tuple[str, ...]) -> click.Context | None:
-    """Returns a context for the command that `words` name, such as `("shard", "list")`, or None if there is none."""
-    found = ctx.find_root()
-    for word in words:
-        command = found.command.get_command(found, word) if isinstance(found.command, click.Group) else None
-        if command is None:
-            return None
-        found = click.Context(command, parent=found, info_name=word)
-    return found
 
 
 def _next_words(ctx: click.Context, words: tuple[str, ...]) -> list[str]:
     """Returns the commands and topics that may follow `words` after `raftcache help`."""
     from raftcache.cli.help.topics import find_topics
 
-    found = _find_command(ctx, words)
-    commands = found.command.list_commands(found) if found and isinstance(found.command, click.Group) else []
+    commands = subcommand_names(ctx, words)
     return commands if words else sorted({*commands, *find_topics(), "topics"})
 
 
@@ -52,7 +40,7 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
     """
     from raftcache.cli.help.topics import find_topics, page_text, page_title
 
-    topics, command = find_topics(), _find_command(ctx, words)
+    topics, command = find_topics(), find_command(ctx, words)
     if words == ("topics",):
         click.echo(table(("TOPIC", "TITLE"), [(name, page_title(page)) for name, page in topics.items()]))
     elif page := topics.get("/".join(words)):
@@ -63,7 +51,7 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
     else:
         near = difflib.get_close_matches(words[-1], _next_words(ctx, words[:-1]), n=1)
         hint = f"Did you mean {near[0]}?" if near else "`raftcache help topics` lists the topics."
-        ctx.fail(f"No such command or topic {' '.join(words)!r}. {hint}")
+        ctx.fail(f"No such command or topic {' '.join(words)!r}. {suggestion(ctx, words, typos=False) or hint}")
 
 
 @click.command()
@@ -74,27 +62,9 @@ def version(output: str) -> None:
     `raftcache status` shows those of the nodes.
 
     \b
-    raftcache version -o json | jq -r .version
+    raftcache debug version -o json | jq -r .version
     """
     if output == JSON:
         write_json("version", {"version": VERSION, "build": BUILD, "python": platform.python_version()})
     else:
         click.echo(f"raftcache, version {VERSION} ({BUILD})")
-
-
-@click.command()
-@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
-@click.pass_context
-def completion(ctx: click.Context, shell: str) -> None:
-    """Print the completion script for bash, zsh or fish.
-
-    With it, TAB completes commands, options, topics of the help, and keys. Add one of these lines to your shell's file:
-
-    \b
-    eval "$(raftcache completion bash)"     ~/.bashrc
-    eval "$(raftcache completion zsh)"      ~/.zshrc, after compinit
-    raftcache completion fish | source      ~/.config/fish/config.fish
-    """
-    completer = get_completion_class(shell)
-    assert completer is not None, shell
-    click.echo(completer(ctx.find_root().command, {}, "raftcache", "_RAFTCACHE_COMPLETE").source())

@@ -3,6 +3,6 @@
 - `serve`: `raftcache serve`, which runs a node or a supervisor of several.
 - `config`: `raftcache config`, which checks and prints settings.
 - `certs`: `raftcache certs`, which creates TLS certificates.
-- `verify`: `raftcache verify`, which checks a data directory for damage.
-- `wal`: `raftcache log dump`, which prints the write-ahead log.
+- `verify`: `raftcache debug verify`, which checks a data directory for damage.
+- `wal`: `raftcache debug log`, which prints the write-ahead log.
 """

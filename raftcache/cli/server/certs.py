@@ -91,7 +91,7 @@ def client(name: str, directory: Path, days: int | None, force: bool, output: st
 
     \b
     raftcache certs client backup
-    raftcache user add backup --role backup --no-password --certificate backup
+    raftcache auth user add backup --role backup --no-password --certificate backup
     """
     from raftcache.server.system.dev_ca import CERTIFICATE_DAYS, issue_client
 

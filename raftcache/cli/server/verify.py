@@ -1,4 +1,4 @@
-"""`raftcache verify`: reports what is damaged or lost in a data directory, and what to do about it."""
+"""`raftcache debug verify`: reports what is damaged or lost in a data directory, and what to do about it."""
 
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -11,9 +11,7 @@ from raftcache.cli.toolkit.output import JSON, Document, output_option, table, w
 if TYPE_CHECKING:
     from raftcache.server.offline.verify import DataDirectoryCheck
 
-_LAST_RESORT = (
-    "If the other nodes have lost the same, `raftcache recover DIR... --dry-run` says what is left of the cluster."
-)
+_LAST_RESORT = "If the other nodes have lost the same, `raftcache debug recover DIR... --dry-run` says what is left of the cluster."
 ADVICE = {
     "sound": "No damage.",
     "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
@@ -23,7 +21,7 @@ ADVICE = {
 }
 _NO_OTHER_REPLICA = (
     "No other node has a replica of {shards}, so a start cannot repair this. Check the disk, and stop all nodes.\n"
-    "`raftcache recover DIR... --dry-run` says what can be saved from their data directories (see `raftcache help quorum-lost`).\n"
+    "`raftcache debug recover DIR... --dry-run` says what can be saved from their data directories (see `raftcache help quorum-lost`).\n"
     "Or restore a backup (see `raftcache help restore`)."
 )
 
@@ -39,8 +37,8 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
     have, and what to do. Exit code 0: intact; 5: damaged.
 
     \b
-    raftcache verify /var/lib/raftcache
-    raftcache verify ./copy-of-n2 -o json
+    raftcache debug verify /var/lib/raftcache
+    raftcache debug verify ./copy-of-n2 -o json
     """
     from raftcache.server.offline.verify import DataDirectoryCheck
     from raftcache.server.system.process_count import node_directories
@@ -66,7 +64,7 @@ def _advice(nodes: list["DataDirectoryCheck"]) -> str:
 
 
 def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
-    """Returns the result of `raftcache verify` for these data directories as one JSON document: the worst verdict, its
+    """Returns the result of `raftcache debug verify` for these data directories as one JSON document: the worst verdict, its
     advice, the damaged files and all replicas.
     """
     verdict = max(found.verdict for found in nodes).name.lower()
@@ -80,7 +78,7 @@ def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
 
 
 def _report_text(found: "DataDirectoryCheck") -> str:
-    """Returns the result of `raftcache verify` for one data directory as text: a table of its replicas, the damaged
+    """Returns the result of `raftcache debug verify` for one data directory as text: a table of its replicas, the damaged
     files, and advice.
     """
     rows = [

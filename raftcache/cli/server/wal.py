@@ -1,4 +1,4 @@
-"""`raftcache log dump`: prints the entries of a node's write-ahead log with their commands.
+"""`raftcache debug log`: prints the entries of a node's write-ahead log with their commands.
 
 Operations are printed field by field, so a new operation needs no code here. Dumps end up in bug reports, so bytes that
 are not known to be keys are shown only by their size, unless `--values` is given. The values of the catalog
@@ -28,16 +28,7 @@ PAGE_BYTES = 1 << 20
 """The most bytes of log entries that are held in memory at once."""
 
 
-@click.group()
-def log() -> None:
-    """Read the write-ahead log in a data directory.
-
-    \b
-    raftcache log dump /var/lib/raftcache --shard 1
-    """
-
-
-@log.command()
+@click.command()
 @click.argument("directory", type=click.Path(exists=True, file_okay=False))
 @click.option("--shard", type=click.IntRange(0), metavar="N", help="Only this shard.")
 @click.option("--from", "first", type=click.IntRange(0), default=0, metavar="INDEX", help="The first entry to show.")
@@ -45,10 +36,10 @@ def log() -> None:
 @click.option("--values", is_flag=True, help="Show values, not only their sizes; never those of shard 0.")
 @output_option
 @click.pass_context
-def dump(
+def log(
     ctx: click.Context, directory: str, *, shard: int | None, first: int, last: int, values: bool, output: str
 ) -> None:
-    """Print the log's entries, shard by shard.
+    """Print the entries of a write-ahead log, shard by shard.
 
     It also prints those after damage, and changes nothing.
 
@@ -56,8 +47,8 @@ def dump(
     recorded a commit yet) or `remnant` (after damage). JSON has one line per entry. Exit code 5: the log is damaged.
 
     \b
-    raftcache log dump ./copy-of-n2 | grep greeting
-    raftcache log dump ./copy-of-n2 --shard 1 --from 100 --to 120 --values -o json
+    raftcache debug log ./copy-of-n2 | grep greeting
+    raftcache debug log ./copy-of-n2 --shard 1 --from 100 --to 120 --values -o json
     """
     from raftcache.server.offline.verify import is_in_use, require_data_directory, survey_log
 
@@ -67,7 +58,9 @@ def dump(
     try:
         found = survey_log(directory)
     except OSError as error:
-        raise CliError(f"the log cannot be read: {error}", hint=f"`raftcache verify {directory}` says more") from None
+        raise CliError(
+            f"the log cannot be read: {error}", hint=f"`raftcache debug verify {directory}` says more"
+        ) from None
     with closing(found):
         for of_shard, status, entry in _read_entries(found, shard, range(first, last + 1)):
             with_values = values and of_shard != CATALOG_SHARD

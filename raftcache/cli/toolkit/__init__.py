@@ -4,7 +4,7 @@
 - `ttl_options`: the options that set the TTL of a key.
 - `integers`: parses 64-bit integer arguments.
 - `target`: decides which cluster a command talks to, and with which credentials.
-- `profiles`: the file in which `raftcache login` saves clusters and credentials.
+- `profiles`: the file in which `raftcache auth login` saves clusters and credentials.
 - `new_password`: gets a new password from a prompt, standard input or a file.
 - `endpoints`: chooses the default endpoints of a command.
 - `connect`: opens a client for the commands on keys, and completes keys in a shell.

@@ -53,11 +53,11 @@ HINTS: dict[str, str] = {
     "DEADLINE_EXPIRED": _TIMEOUT_HINT,
     "DEADLINE_EXCEEDED": _TIMEOUT_HINT,
     "UNAUTHENTICATED": (
-        "`raftcache login` signs you in; --user or --token-file does so for one command\n"
+        "`raftcache auth login` signs you in; --user or --token-file does so for one command\n"
         "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates\n"
         "if no admin's password is known, `--token-file DATA/admin.token` signs you in on a node's own machine"
     ),
-    "PERMISSION_DENIED": "`raftcache auth whoami` shows your roles; an admin gives you more with `raftcache user grant`",
+    "PERMISSION_DENIED": "`raftcache auth whoami` shows your roles; an admin gives you more with `raftcache auth user grant`",
 }
 
 TOO_LARGE = (errors.ValueTooLarge, errors.BatchTooLarge)

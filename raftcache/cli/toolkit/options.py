@@ -169,7 +169,7 @@ def connection_options(function: Decorated) -> Decorated:
             "--profile",
             envvar="RAFTCACHE_PROFILE",
             metavar="NAME",
-            help="A cluster that `raftcache login` has saved.  [env: RAFTCACHE_PROFILE]",
+            help="A cluster that `raftcache auth login` has saved.  [env: RAFTCACHE_PROFILE]",
         ),
         click.option(
             "--timeout",
@@ -264,7 +264,7 @@ class TextCommand(click.Command):
             elif self.name == "lock":
                 hint = "If it belongs to the program, write -- before the program."
             elif error.option_name == "--prefix":
-                hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del-range --prefix PREFIX` deletes."
+                hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del --prefix PREFIX` deletes."
             message = f"{error.message} {hint}"
             raise click.NoSuchOption(error.option_name, message, error.possibilities, ctx) from None
 

@@ -1,4 +1,4 @@
-"""The file in which `raftcache login` saves clusters and credentials: `$XDG_CONFIG_HOME/raftcache/profiles.json`.
+"""The file in which `raftcache auth login` saves clusters and credentials: `$XDG_CONFIG_HOME/raftcache/profiles.json`.
 
 Rules of this file:
 - Only its owner may read or write the file. One that is open to others is refused, as ssh refuses such a key.
@@ -15,7 +15,7 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """A cluster that `raftcache login` has saved: its addresses, its TLS files and the user's credentials."""
+    """A cluster that `raftcache auth login` has saved: its addresses, its TLS files and the user's credentials."""
 
     endpoints: list[str]
     namespace: str = ""
@@ -28,7 +28,7 @@ class Profile:
     password: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     token_id: str = ""
-    """The id of `token` if `raftcache login` has created it, so that `raftcache logout` revokes it; otherwise empty."""
+    """The id of `token` if `raftcache auth login` has created it, so that `raftcache auth logout` revokes it; otherwise empty."""
     expires_ms: int = 0
     """The time at which `token` expires, in milliseconds since 1970, or 0 if that is unknown."""
 
@@ -43,7 +43,7 @@ class Profiles:
     def require(self, name: str) -> Profile:
         """Returns the profile `name`. Raises: `CliError` if there is none."""
         if name not in self.by_name:
-            hint = "`raftcache profile list` shows the profiles, and `raftcache login` saves one"
+            hint = "`raftcache auth profile list` shows the profiles, and `raftcache auth login` saves one"
             raise CliError(f"there is no profile {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
         return self.by_name[name]
 
@@ -77,7 +77,7 @@ def load_profiles() -> Profiles:
     except (ValueError, TypeError, KeyError, AttributeError):
         problem = "is damaged"
     # Raised here, so that it is not chained to the parser's error, which holds the file's content.
-    raise CliError(f"{path} {problem}", hint="repair or delete it, and run `raftcache login` again")
+    raise CliError(f"{path} {problem}", hint="repair or delete it, and run `raftcache auth login` again")
 
 
 def save_profiles(profiles: Profiles) -> None:

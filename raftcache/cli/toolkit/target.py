@@ -132,7 +132,7 @@ def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool
     if url.has_secret and "endpoints" in typed:
         raise click.UsageError(
             "--endpoints holds a password or token, which other users of this machine can see in the process list. "
-            "Put the URL into RAFTCACHE_ENDPOINTS, or use `raftcache login`, --user or --token-file."
+            "Put the URL into RAFTCACHE_ENDPOINTS, or use `raftcache auth login`, --user or --token-file."
         )
     if name and not set(endpoints) <= set(profiles.require(name).endpoints):
         if only_typed and not creates_profile:
@@ -196,7 +196,7 @@ def _find_endpoints(
     given: str | None, name: str, profiles: Profiles, *, creates_profile: bool
 ) -> tuple[str | tuple[str, ...], str]:
     """Returns a command's endpoints, unparsed, and a phrase that says where they come from. `given` is the value of
-    `--endpoints`, and `name` that of `--profile`. `creates_profile` is true for `raftcache login`.
+    `--endpoints`, and `name` that of `--profile`. `creates_profile` is true for `raftcache auth login`.
     """
     from raftcache.cli.toolkit.dev_state import all_tags
     from raftcache.cli.toolkit.endpoints import find_default_endpoints

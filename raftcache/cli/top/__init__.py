@@ -1,4 +1,4 @@
-"""`raftcache top`: the live rates of a cluster.
+"""`raftcache cluster top`: the live rates of a cluster.
 
 Each node computes its own rates over windows of 5 s, for this command and for the web console. So the first sample
 needs no wait, and a node that restarts causes no false peak.

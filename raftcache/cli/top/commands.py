@@ -1,4 +1,4 @@
-"""The command `raftcache top`, which polls a cluster for its load."""
+"""The command `raftcache cluster top`, which polls a cluster for its load."""
 
 import itertools
 from dataclasses import replace
@@ -33,9 +33,9 @@ def top(target: Target, output: str, as_json: bool, interval: float, count: int 
     after the other. The command goes on while nodes are down, and --timeout applies to each request.
 
     \b
-    raftcache top
-    raftcache top -n 1
-    raftcache top --json | jq '.namespaces[] | {name, hit_ratio}'
+    raftcache cluster top
+    raftcache cluster top -n 1
+    raftcache cluster top --json | jq '.namespaces[] | {name, hit_ratio}'
     """
     as_json = as_json or output == JSON
     poller = LoadPoller(target)

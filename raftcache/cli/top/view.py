@@ -1,4 +1,4 @@
-"""Formats one sample of `raftcache top`: first as a JSON document, and that as tables."""
+"""Formats one sample of `raftcache cluster top`: first as a JSON document, and that as tables."""
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster, node_name, short_names, verdict_text
@@ -15,7 +15,7 @@ _NAMESPACE_RATES = ("hits_per_second", "misses_per_second", "evictions_per_secon
 
 
 def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int) -> Document:
-    """Returns one sample of `raftcache top -o json`, taken at `now_ms` milliseconds since 1970. Namespaces and shards
+    """Returns one sample of `raftcache cluster top -o json`, taken at `now_ms` milliseconds since 1970. Namespaces and shards
     are listed busiest first. A number that is unknown is None.
     """
     reports = {each.node: each for each in load.nodes}

@@ -1,6 +1,6 @@
 """Rolling restarts and upgrades: one host at a time, so that no request fails.
 
-- `commands`: `raftcache upgrade` and `raftcache restart`.
+- `commands`: `raftcache cluster upgrade` and `raftcache cluster restart`.
 - `plan`: decides which host may stop next. It does no I/O.
 - `runner`: polls the cluster, restarts hosts, and records the progress in a job.
 

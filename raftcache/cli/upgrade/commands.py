@@ -1,4 +1,4 @@
-"""`raftcache upgrade` and `raftcache restart`: restart all hosts one after the other, without failing a request."""
+"""`raftcache cluster upgrade` and `raftcache cluster restart`: restart all hosts one after the other, without failing a request."""
 
 import click
 
@@ -61,10 +61,10 @@ def upgrade(
     --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
 
     \b
-    raftcache upgrade --dry-run
-    raftcache upgrade
-    raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
-    raftcache upgrade --to 0.5.0        go back
+    raftcache cluster upgrade --dry-run
+    raftcache cluster upgrade
+    raftcache cluster upgrade --run 'ssh {host} sudo ./upgrade.sh'
+    raftcache cluster upgrade --to 0.5.0        go back
     """
     cluster = fetch_cluster(target)
     plan = RollingPlan(cluster, choose_release(cluster, to), force=force)
@@ -86,8 +86,8 @@ def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, 
     --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
 
     \b
-    raftcache restart
-    raftcache restart --run 'ssh {host} sudo systemctl restart raftcache'
+    raftcache cluster restart
+    raftcache cluster restart --run 'ssh {host} sudo systemctl restart raftcache'
     """
     plan = RollingPlan(fetch_cluster(target), "", force=force)
     runner = RollingRunner(_with_host_timeout(target), plan, command=command, raises_level=False)

@@ -16,7 +16,7 @@ from raftcache.telemetry.journal import BYTES_MAX, newest_lines
 
 
 class DiagnosticsAdmin:
-    """Serves the admin calls behind `raftcache events`, `raftcache top` and `raftcache doctor`."""
+    """Serves the admin calls behind `raftcache events`, `raftcache cluster top` and `raftcache doctor`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

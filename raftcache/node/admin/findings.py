@@ -13,7 +13,7 @@ PROBLEMS: Final = {
     "node_refused": "stop it, and see `raftcache help data-directories`",
     "quorum_lost": "start the nodes that are down; if their disks are gone, see `raftcache help quorum-lost`",
     "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",
-    "no_usable_state": "start its other nodes if they are down; otherwise restore a backup, or run `raftcache recover`; see `raftcache help corruption`",
+    "no_usable_state": "start its other nodes if they are down; otherwise restore a backup, or run `raftcache debug recover`; see `raftcache help corruption`",
     "disk_full": "free disk space before you restart the node; see `raftcache help disk-full`",
     "memory_full": "`raftcache namespace list` shows what uses the memory; see `raftcache help troubleshooting`",
     "shard_full": "delete keys, or give its nodes more disk space or memory; see `raftcache help disk-full`",

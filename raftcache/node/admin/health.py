@@ -248,10 +248,8 @@ def _why_no_state_is_usable(metadata: ClusterMetadata, shard: ShardInfo, reports
     if others:
         why = f"replica {others[0].replica} has a state, but lacks entries that no running replica has in its log"
     if down := [metadata.display_name(each.node) for each in shard.replicas if each.replica not in reports]:
-        return (
-            f"{why}. Start node {' or '.join(down)}, or see `raftcache recover --help` for what can be saved without it"
-        )
-    return f"{why}. See `raftcache recover --help`: it saves all that can be read"
+        return f"{why}. Start node {' or '.join(down)}, or see `raftcache debug recover --help` for what can be saved without it"
+    return f"{why}. See `raftcache debug recover --help`: it saves all that can be read"
 
 
 def _leader_findings(
@@ -376,7 +374,7 @@ def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[
         yield Finding("uneven_timeouts", text)
     known = min([node.feature_level for node in info.nodes], default=0)
     if known > info.feature_level:
-        text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache upgrade` raises it"
+        text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache cluster upgrade` raises it"
         yield Finding("upgrade_unfinished", text)
     if metadata.restoring:
         submitted = [job.submitted_ms for job in metadata.open_jobs() if isinstance(job.spec, RestoreSpec)]

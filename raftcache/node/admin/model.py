@@ -202,7 +202,7 @@ class LoadWindow:
 
 @dataclass(slots=True)
 class ClusterLoad:
-    """The current load of the nodes that have reported one, as `raftcache top` shows it."""
+    """The current load of the nodes that have reported one, as `raftcache cluster top` shows it."""
 
     nodes: dict[NodeId, dict[str, float | None]]
     """Each node's rates, latencies and use of resources by name."""

@@ -1,8 +1,8 @@
 """Tools that read the data directories of stopped nodes. They never write to them.
 
 - `start_checks`: checks the settings of access control against the data directory, before a node starts.
-- `verify`: checks one data directory for damage, for `raftcache verify`.
-- `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache recover`.
+- `verify`: checks one data directory for damage, for `raftcache debug verify`.
+- `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache debug recover`.
 - `split_lineage`: chooses for each slot between a shard that was split and its children.
 - `stopped_node`: opens one such directory, and finds whatever is still readable.
 - `stored_metadata`: reads the cluster metadata, with the users and roles, out of a rebuilt catalog.

@@ -1,4 +1,4 @@
-"""Decides which shard supplies each slot when `raftcache recover` finds both a split shard and its children.
+"""Decides which shard supplies each slot when `raftcache debug recover` finds both a split shard and its children.
 
     parent      closed, or open at a survivor that lags     used only for the slots that no open child has
     child       open or closed                              preferred to its parent

@@ -1,4 +1,4 @@
-"""Opens the data directory of a stopped node for `raftcache recover`, and finds whatever is still readable."""
+"""Opens the data directory of a stopped node for `raftcache debug recover`, and finds whatever is still readable."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress

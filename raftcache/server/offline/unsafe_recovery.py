@@ -1,4 +1,4 @@
-"""Rebuilds the shards of a stopped cluster from its surviving data directories, for `raftcache recover`.
+"""Rebuilds the shards of a stopped cluster from its surviving data directories, for `raftcache debug recover`.
 
     for each shard:   a survivor's checkpoint, salvaged ──► the best sequence of all survivors' entries ──► one state
 

@@ -129,8 +129,8 @@ class LogRefill:
             return f"{lacks}; it is being refilled"
         lacks += f"; no reachable replica has the next entry, so writes after entry {raft.last_index} would be lost"
         if silent := [str(peer) for peer in self._peers(replica) if peer not in refill.offers]:
-            return f"{lacks}. Bring replica {' and '.join(silent)} back, or see `raftcache recover --help`"
-        return f"{lacks}. If the shard stays without a leader, see `raftcache recover --help`"
+            return f"{lacks}. Bring replica {' and '.join(silent)} back, or see `raftcache debug recover --help`"
+        return f"{lacks}. If the shard stays without a leader, see `raftcache debug recover --help`"
 
     def unreachable_logs(self, replica: Replica) -> list[ReplicaId]:
         """Returns the peers without a state whose vote the replica cannot get, because no reachable log still has the

@@ -636,7 +636,7 @@ def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersi
     """
     return UnsupportedVersion(
         f"{type(operation).__name__} needs feature level {operation.feature_level()}, and the cluster has {feature_level}: "
-        "when all nodes run the new release, `raftcache upgrade` raises it"
+        "when all nodes run the new release, `raftcache cluster upgrade` raises it"
     )
 
 

@@ -127,7 +127,7 @@ class BackupManifest:
         return _slots_of(shard for shard in self.shards.values() if shard.complete)
 
     def check_slots(self, *, path: str) -> None:
-        """Checks that each slot is in exactly one shard of the backup. Only a backup that `raftcache recover` has made
+        """Checks that each slot is in exactly one shard of the backup. Only a backup that `raftcache debug recover` has made
         may lack slots. `path` is only used in errors.
 
         Raises: `Corruption`.

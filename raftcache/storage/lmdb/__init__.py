@@ -3,7 +3,7 @@
 - `state`: assembles the `StateStore` of a real node from LMDB, threads and a child process.
 - `records`: implements `Records` on an LMDB environment, and pins its commits.
 - `pages`: reads and checks one commit of an LMDB file without LMDB, so that damage cannot crash the reader.
-- `damaged_file`: reads whatever is left of the records in a damaged LMDB file, for `raftcache recover`.
+- `damaged_file`: reads whatever is left of the records in a damaged LMDB file, for `raftcache debug recover`.
 - `open_envs`: closes idle environments to save file descriptors.
 - `verify_checkpoint`: the child process that verifies a checkpoint or a snapshot.
 - `pack_backup`: the child process that turns a copied state into a backup stream.

@@ -1,4 +1,4 @@
-"""Reads whatever is left of the records in a damaged LMDB file, for `raftcache recover`.
+"""Reads whatever is left of the records in a damaged LMDB file, for `raftcache debug recover`.
 
 `pages.py` has the format, and stops at the first damage. This reader goes on behind it, and never raises because of it.
 

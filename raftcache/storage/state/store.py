@@ -18,7 +18,7 @@ Rules of this file:
 - **No page of a checkpoint is written while a manifest that names it could survive a power cut.**
 - **Nothing is read from a database before its checkpoint is verified**, also after a clean shutdown. A digest of the
   file would be faster, but it would vouch for damage that the file already had when it was closed.
-- A damaged or refused database is kept, for `raftcache recover`, until the manifest names its successor.
+- A damaged or refused database is kept, for `raftcache debug recover`, until the manifest names its successor.
 - All methods are called on the event loop. Slow work runs as a background task.
 
 Caveat: a received snapshot is ahead of the log until the node has restarted the log after it. After a crash in between,
@@ -155,7 +155,7 @@ class StateStore:
             if reason := manifest.refused or self._damage:
                 raise Corruption(
                     f"{self.data_path} cannot be used: {reason}. The replica fetches a snapshot from its leader. If no "
-                    "replica of the shard has a state, see `raftcache recover --help`"
+                    "replica of the shard has a state, see `raftcache debug recover --help`"
                 )
             return self._open_database(manifest)
 

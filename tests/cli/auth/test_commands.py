@@ -50,9 +50,9 @@ def as_user(name: str, password: str) -> dict[str, str]:
 
 def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: AuthCluster) -> None:
     """The options become grants, also with a prefix that is not text, and tables and JSON show them."""
-    command("role create shop --read --write --db 2 --prefix shop: --channels news --scripts")
-    command("role grant shop --read --namespace 'logs-*' --prefix-b64 Yf8= --subscribe '*'")
-    command("role revoke shop --publish news")
+    command("auth role create shop --read --write --db 2 --prefix shop: --channels news --scripts")
+    command("auth role grant shop --read --namespace 'logs-*' --prefix-b64 Yf8= --subscribe '*'")
+    command("auth role revoke shop --publish news")
     read, write = Access.READ, Access.WRITE
     keys = (
         KeyGrant(read, "redis-2", b"shop:"),
@@ -63,33 +63,33 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
         Role(keys, (ChannelGrant(read, b"news"), ChannelGrant(read)), (Privilege.SCRIPTS,))
         == cluster.table.roles["shop"]
     )
-    assert {"b64": "Yf8="} == json.loads(command("role show shop -o json").stdout)["keys"][2]["prefix"]
-    rows = [line.split() for line in command("role list").stdout.splitlines()]
+    assert {"b64": "Yf8="} == json.loads(command("auth role show shop -o json").stdout)["keys"][2]["prefix"]
+    rows = [line.split() for line in command("auth role list").stdout.splitlines()]
     assert ["shop", "read,write", "namespace", "redis-2", "shop:"] in rows
-    command("user add web --role shop --no-password")
-    assert r"a\xff" in command("user show web").stdout
-    command("role delete shop")
-    assert [] == json.loads(command("user show web -o json").stdout)["roles"]
+    command("auth user add web --role shop --no-password")
+    assert r"a\xff" in command("auth user show web").stdout
+    command("auth role delete shop")
+    assert [] == json.loads(command("auth user show web -o json").stdout)["roles"]
 
 
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("role create r --read --prefix a", "--namespace default"),
-        ("role create r --db 0", "--read, --write or --admin"),
-        ("role create r --read --db 0 --prefix ''", "empty"),
-        ("role create r --read --db 0 --prefix-b64 ''", "empty"),
-        ("role create r --read --db 0 --prefix 'a:*'", "not a pattern"),
-        ("role grant r", "name a right"),
-        ("user add ada", "--password-stdin"),
-        ("user add ada --password-stdin", "8 to 1024 bytes"),
-        ("user add ada --generate-password --endpoints 192.0.2.1:7400", "unencrypted"),
-        ("token create ada --endpoints 192.0.2.1:7400", "unencrypted"),
+        ("auth role create r --read --prefix a", "--namespace default"),
+        ("auth role create r --db 0", "--read, --write or --admin"),
+        ("auth role create r --read --db 0 --prefix ''", "empty"),
+        ("auth role create r --read --db 0 --prefix-b64 ''", "empty"),
+        ("auth role create r --read --db 0 --prefix 'a:*'", "not a pattern"),
+        ("auth role grant r", "name a right"),
+        ("auth user add ada", "--password-stdin"),
+        ("auth user add ada --password-stdin", "8 to 1024 bytes"),
+        ("auth user add ada --generate-password --endpoints 192.0.2.1:7400", "unencrypted"),
+        ("auth token create ada --endpoints 192.0.2.1:7400", "unencrypted"),
         ("init n1:7401 --admin ada --password-stdin --endpoints 192.0.2.1:7400", "unencrypted"),
-        ("token create ada --expires 30", "needs a unit"),
+        ("auth token create ada --expires 30", "needs a unit"),
         ("get key --password secret", "process list"),
         ("put key value --token secret", "process list"),
-        ("user list --user ada", "no password is given"),
+        ("auth user list --user ada", "no password is given"),
     ],
 )
 def test_mistake_is_refused_before_anything_is_sent(command: Command, line: str, advice: str) -> None:
@@ -102,18 +102,20 @@ def test_grant_on_a_namespace_that_does_not_exist_is_made_with_a_warning(
 ) -> None:
     """A mistyped name and a database number get a warning; patterns and databases that are not in use yet get none."""
     command("namespace create pages")
-    assert "" == command("role create r --read --namespace pages --namespace default --namespace 'a*' --db 3").stderr
-    assert "no namespace 'defualt'" in command("role create typo --read --namespace defualt").stderr
-    (warning,) = json.loads(command("role grant r --read --write --namespace 0 -o json").stdout)["warnings"]
+    assert (
+        "" == command("auth role create r --read --namespace pages --namespace default --namespace 'a*' --db 3").stderr
+    )
+    assert "no namespace 'defualt'" in command("auth role create typo --read --namespace defualt").stderr
+    (warning,) = json.loads(command("auth role grant r --read --write --namespace 0 -o json").stdout)["warnings"]
     assert "--db 0" in warning
     assert KeyGrant(Access.WRITE, "0") in cluster.table.roles["r"].keys
 
 
 def test_failed_sign_in_names_the_way_back_in(command: Command, cluster: AuthCluster) -> None:
     """A wrong password leads to the node's admin token, and another node's admin token to the right node."""
-    assert "admin.token" in command("user list", ExitCode.PERMISSION, env=as_user("root", "forgotten")).stderr
+    assert "admin.token" in command("auth user list", ExitCode.PERMISSION, env=as_user("root", "forgotten")).stderr
     elsewhere = {"RAFTCACHE_TOKEN": new_token("node").decode(), "RAFTCACHE_USER": None, "RAFTCACHE_PASSWORD": None}
-    assert "only the node that wrote it" in command("user list", ExitCode.PERMISSION, env=elsewhere).stderr
+    assert "only the node that wrote it" in command("auth user list", ExitCode.PERMISSION, env=elsewhere).stderr
 
 
 def test_init_without_credentials_does_not_advise_to_log_in(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,7 +126,7 @@ def test_init_without_credentials_does_not_advise_to_log_in(command: Command, mo
     line = f"init {cluster.nodes[1].address} --admin ada --password-stdin"
     said = command(line, ExitCode.PERMISSION, input="ada's password").stderr
     assert [True, True, False] == [
-        words in said for words in ("admin.token", "bootstrap_token_file", "raftcache login")
+        words in said for words in ("admin.token", "bootstrap_token_file", "raftcache auth login")
     ]
 
 
@@ -136,13 +138,13 @@ def test_config_check_lists_all_that_a_public_port_lacks(command: Command) -> No
 
 def test_generated_password_is_printed_alone_and_rotated(command: Command, cluster: AuthCluster) -> None:
     """Standard output holds only the password, and the old one works until it is removed."""
-    old = command("user add web --role readonly --generate-password").stdout
-    new = json.loads(command("user password web --add --generate-password -o json").stdout)["password"]
+    old = command("auth user add web --role readonly --generate-password").stdout
+    new = json.loads(command("auth user password web --add --generate-password -o json").stdout)["password"]
     assert "web, signed in by password; roles: readonly" in command("auth whoami", env=as_user("web", old)).stdout
-    command("user password web --remove-old")
+    command("auth user password web --remove-old")
     command("auth whoami", ExitCode.PERMISSION, env=as_user("web", old))
-    command("user password --password-stdin", env=as_user("web", new), input="chosen by web\n")
-    command("user list", ExitCode.PERMISSION, env=as_user("web", "chosen by web"))
+    command("auth user password --password-stdin", env=as_user("web", new), input="chosen by web\n")
+    command("auth user list", ExitCode.PERMISSION, env=as_user("web", "chosen by web"))
     command("auth whoami", env=as_user("web", "chosen by web"))
 
 
@@ -151,31 +153,31 @@ def test_token_is_shown_once(
 ) -> None:
     """It signs in, its holder is asked for the current password to set another, and lists show only its id."""
     cluster.add_user("web", "readonly")
-    token = command("token create web --expires 1h --description shop").stdout.strip()
-    (listed,) = json.loads(command("token list web -o json").stdout)["tokens"]
+    token = command("auth token create web --expires 1h --description shop").stdout.strip()
+    (listed,) = json.loads(command("auth token list web -o json").stdout)["tokens"]
     assert (token.split("_")[1], "shop") == (listed["id"], listed["description"])
-    assert token not in command("token list").output + command("user show web").output
+    assert token not in command("auth token list").output + command("auth user show web").output
     with_token = {"RAFTCACHE_TOKEN": token, "RAFTCACHE_USER": None, "RAFTCACHE_PASSWORD": None}
     monkeypatch.setattr(target, "has_terminal", lambda: True)
-    typed = command("user password", env=with_token, input="password of web\nthe next one\nthe next one\n")
+    typed = command("auth user password", env=with_token, input="password of web\nthe next one\nthe next one\n")
     assert ("Current password of web" in typed.stderr, "next one" in typed.output) == (True, False)
-    command(f"token revoke {listed['id']}")
+    command(f"auth token revoke {listed['id']}")
     command("auth whoami", ExitCode.PERMISSION, env=with_token)
 
 
 def test_lists_fetch_all_pages(command: Command, cluster: AuthCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """With one entry on each page, the command still shows all."""
     monkeypatch.setattr(auth, "PAGE_BYTES", 1)
-    command("user add web --certificate web.example")
-    command("user grant web monitor backup")
-    command("user revoke web backup --certificate")
-    users = json.loads(command("user list -o json").stdout)["users"]
+    command("auth user add web --certificate web.example")
+    command("auth user grant web monitor backup")
+    command("auth user revoke web backup --certificate")
+    users = json.loads(command("auth user list -o json").stdout)["users"]
     assert [("root", ["admin"], 1, None), ("web", ["monitor"], 0, None)] == [tuple(each.values()) for each in users]
 
 
 def test_namespace_admin_needs_no_right_to_see_the_cluster(command: Command, cluster: AuthCluster) -> None:
     """The commands on namespaces work for a user who may not ask for the cluster's status."""
-    command("role create team --admin --namespace 'team-*'")
+    command("auth role create team --admin --namespace 'team-*'")
     cluster.add_user("tina", "team")
     tina = as_user("tina", "password of tina") | {"RAFTCACHE_ENDPOINTS": "127.0.0.1:1,localhost:1"}
     command("namespace create team-a", env=tina)
@@ -185,7 +187,7 @@ def test_namespace_admin_needs_no_right_to_see_the_cluster(command: Command, clu
 def test_hidden_statistics_are_not_shown_as_zero(command: Command, cluster: AuthCluster) -> None:
     """A user with one prefix sees the namespace's limits, and is told which right the statistics need."""
     command("namespace create shop --max-keys 7")
-    command("role create cart --read --namespace shop --prefix cart:")
+    command("auth role create cart --read --namespace shop --prefix cart:")
     cluster.add_user("web", "cart")
     shown = command("namespace show shop", env=as_user("web", password_of("web").decode()))
     assert ["shop", "sharded", "hidden", "of", "7", "hidden"] == shown.stdout.splitlines()[1].split()[:6]

@@ -37,8 +37,8 @@ def test_cluster_is_closed_from_its_init_and_carries_a_full_table(run: Run, tmp_
         assert "already" in command(f"{init} --admin ada --password-stdin", input="ada's password")
 
         command(f"{here} {by_node} put card:4111 secret:value")
-        command(f"{here} {by_node} user add mona --role monitor --no-password")
-        tokens = {user: command(f"{here} {by_node} token create {user}").strip() for user in ("ada", "mona")}
+        command(f"{here} {by_node} auth user add mona --role monitor --no-password")
+        tokens = {user: command(f"{here} {by_node} auth token create {user}").strip() for user in ("ada", "mona")}
         ada, mona = ({"metadata": [("authorization", f"Bearer {each}")], "timeout": 30} for each in tokens.values())
         admin = cluster.admin(first)
         status = admin.GetCluster(admin_pb2.GetClusterRequest(), **mona)

@@ -190,7 +190,7 @@ def test_a_refusal_becomes_an_exit_code_and_the_nodes_message(
 ) -> None:
     """A refused change prints the node's message, and a change with an unknown outcome is never called a failure."""
     admin.error = error
-    result = run("leader", "transfer", "1", "--endpoint", admin.address)
+    result = run("shard", "transfer-leader", "1", "--endpoint", admin.address)
     assert (code, "") == (result.exit_code, result.stdout)
     assert error.message in result.stderr
 
@@ -198,7 +198,7 @@ def test_a_refusal_becomes_an_exit_code_and_the_nodes_message(
 def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdmin) -> None:
     """A change that times out is reported with an unknown outcome, since it may still be running."""
     admin.held = threading.Event()
-    result = run("leader", "transfer", "1", "--endpoint", admin.address, "--timeout", "500ms")
+    result = run("shard", "transfer-leader", "1", "--endpoint", admin.address, "--timeout", "500ms")
     admin.held.set()
     assert ExitCode.UNKNOWN == result.exit_code
     assert "may be under way" in result.stderr
@@ -207,15 +207,15 @@ def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdm
 def test_nodes_are_named_by_name_or_id(run: Run, admin: FakeAdmin) -> None:
     """A node's name and its id lead to the same request."""
     for node in ("n2", str(B)):
-        assert ExitCode.OK == run("leader", "transfer", "1", "--to", node, "--endpoint", admin.address).exit_code
+        assert ExitCode.OK == run("shard", "transfer-leader", "1", "--to", node, "--endpoint", admin.address).exit_code
     assert [admin_pb2.TransferLeaderRequest(shard=1, target_node=B)] * 2 == admin.changes
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        (("leader", "transfer", "1", "--to", "n9"), ExitCode.NOT_FOUND, "n1 ("),
-        (("leader", "transfer", "9"), ExitCode.NOT_FOUND, "raftcache shard list"),
+        (("shard", "transfer-leader", "1", "--to", "n9"), ExitCode.NOT_FOUND, "n1 ("),
+        (("shard", "transfer-leader", "9"), ExitCode.NOT_FOUND, "raftcache shard list"),
         (("node", "remove", "n9"), ExitCode.NOT_FOUND, "n1 ("),
         (("shard", "replicas", "add", "1", "twin"), ExitCode.USAGE, "by its id"),
     ],

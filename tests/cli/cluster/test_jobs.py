@@ -58,7 +58,7 @@ def test_a_command_with_a_job_id_succeeds_again_when_its_node_is_gone(run: Run, 
         result = run("node", "decommission", "n4", "--job-id", "t-7", "--reason", "old", "--wait", "-o", "json")
         assert ["2"] == json.loads(result.stdout)["jobs"]
     assert ExitCode.NOT_FOUND == run("node", "decommission", "n4").exit_code
-    last = json.loads(run("jobs", "history", "-o", "json").stdout)["jobs"][-1]
+    last = json.loads(run("jobs", "list", "--ended", "-o", "json").stdout)["jobs"][-1]
     assert ("decommission n4", "done", "old") == (last["what"], last["state"], last["reason"])
 
 

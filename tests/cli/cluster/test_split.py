@@ -46,7 +46,7 @@ def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> No
     shards = json.loads(run("status", "-o", "json").stdout)["shards"]
     assert [0, 2, 3] == [shard["shard"] for shard in shards if shard["state_bytes"] is not None]
     assert "was split into shards 2 and 3" in run("shard", "split", "1").stderr
-    assert "too hot; its slots went to shards 2 and 3" in run("jobs", "history").stdout
+    assert "too hot; its slots went to shards 2 and 3" in run("jobs", "list", "--ended").stdout
 
 
 @pytest.mark.slow

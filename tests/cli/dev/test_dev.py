@@ -101,15 +101,15 @@ def test_conditions_refuse_with_what_is_there(here: Run) -> None:
 
 def test_compare_and_swap_swaps_only_what_is_expected(here: Run) -> None:
     """Compare-and-swap takes its expectation as text, as absence or from a file."""
-    assert ExitCode.OK == here("cas", "state", "open", "--if-absent").exit_code
-    assert ExitCode.PRECONDITION == here("cas", "state", "x", "--if-absent").exit_code
-    assert ExitCode.OK == here("cas", "state", "open", "closed").exit_code
-    refused = here("cas", "state", "open", "closed", "-o", "json")
+    assert ExitCode.OK == here("put", "state", "open", "--if-absent").exit_code
+    assert ExitCode.PRECONDITION == here("put", "state", "x", "--if-absent").exit_code
+    assert ExitCode.OK == here("put", "state", "closed", "--if-value", "open").exit_code
+    refused = here("put", "state", "closed", "--if-value", "open", "-o", "json")
     assert (ExitCode.PRECONDITION, {"text": "closed"}) == (
         refused.exit_code,
         json.loads(refused.stdout)["current"]["value"],
     )
-    assert ExitCode.PRECONDITION == here("cas", "no such", "a", "b").exit_code
+    assert ExitCode.PRECONDITION == here("put", "no such", "b", "--if-value", "a").exit_code
 
 
 def test_numbers_are_counted_up_and_down(here: Run) -> None:
@@ -182,12 +182,12 @@ def test_the_leadership_of_a_shard_is_transferred(here: Run) -> None:
     shard = json.loads(here("shard", "list", "-o", "json").stdout)["shards"][1]
     to = next(replica["name"] for replica in shard["replicas"] if replica["name"] != shard["leader_name"])
     for _ in range(2):
-        assert ExitCode.OK == here("leader", "transfer", "1", "--to", to).exit_code
+        assert ExitCode.OK == here("shard", "transfer-leader", "1", "--to", to).exit_code
 
 
 def test_a_short_benchmark_reports_and_leaves_nothing(here: Run) -> None:
     """The benchmark uses keys of its own and deletes them afterwards."""
-    result = here("bench", "--duration", "300ms", "--clients", "4", "--keys", "20", "-o", "json")
+    result = here("debug", "bench", "--duration", "300ms", "--clients", "4", "--keys", "20", "-o", "json")
     assert ExitCode.OK == result.exit_code, result.stderr
     document = json.loads(result.stdout)
     assert int(document["operations"]) > 0

@@ -1,4 +1,4 @@
-"""`raftcache events`, `doctor` and `support bundle`."""
+"""`raftcache events`, `doctor` and `debug bundle`."""
 
 import json
 import shutil
@@ -151,11 +151,11 @@ def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
 
     def complete() -> bool:
         path.unlink(missing_ok=True)
-        return not json.loads(here("support", "bundle", str(path), "-ojson").stdout)["missing"]
+        return not json.loads(here("debug", "bundle", str(path), "-ojson").stdout)["missing"]
 
     wait_until(complete, "all nodes to respond")
     assert 0 == here("del", "secret-key").exit_code
-    assert ExitCode.USAGE == here("support", "bundle", str(path)).exit_code
+    assert ExitCode.USAGE == here("debug", "bundle", str(path)).exit_code
     assert 0o600 == path.stat().st_mode & 0o777
     with ZipFile(path) as archive:
         files = {name: archive.read(name).decode() for name in archive.namelist()}
@@ -167,7 +167,7 @@ def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
 def test_a_bundle_says_what_it_lacks(run: Run, admin: FakeAdmin, tmp_path: Path) -> None:
     """A part that the node does not give is named, and the other parts are there."""
     admin.clusters[0].findings.add(severity="problem", text="a record is damaged")
-    done = run("support", "bundle", str(tmp_path / "b.zip"), "--endpoints", admin.address, "-ojson")
+    done = run("debug", "bundle", str(tmp_path / "b.zip"), "--endpoints", admin.address, "-ojson")
     assert "jobs" in json.loads(done.stdout)["missing"]
     with ZipFile(tmp_path / "b.zip") as archive:
         assert b"a record is damaged" in archive.read("status.txt")
@@ -226,7 +226,7 @@ def test_the_last_node_keeps_the_event_history(run: Run, tmp_path: Path) -> None
         last.start()
         assert ["n1", "n2", "n3"] == sorted(each["node"] for each in ask("events", "--event=joined_cluster")["events"])
         assert not ask("doctor")["ok"]
-        missing = ask("support", "bundle", str(tmp_path / "b.zip"))["missing"]
+        missing = ask("debug", "bundle", str(tmp_path / "b.zip"))["missing"]
         assert ["nodes/n2", "nodes/n3"] == sorted(part.partition("-")[0] for part in missing)
         with ZipFile(tmp_path / "b.zip") as archive:
             assert not any(b"hunter2" in archive.read(name) for name in archive.namelist())

@@ -27,13 +27,13 @@ def test_tab_completes_commands_options_and_topics(name: str, tmp_path: Path) ->
         pytest.skip(f"{name} is not installed")
     option, preamble = SHELLS[name]
     (line,) = (
-        each.partition("#")[0] for each in PAGE.read_text().splitlines() if f"raftcache completion {name}" in each
+        each.partition("#")[0] for each in PAGE.read_text().splitlines() if f"raftcache --completion {name}" in each
     )
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with on_terminal([name, option, "-i"], PATH=path, HOME=str(tmp_path), PAGER="cat") as terminal:
         for typed, expected in (
             (f"{preamble}; {line}", ""),
-            ("raftcache vers\t--out\tj\t", "raftcache.version/v1"),
+            ("raftcache deb\tvers\t--out\tj\t", "raftcache.version/v1"),
             ("raftcache help diagn\t", "Find out what is wrong"),
             ("raftcache help shard loc\t", "The key need not exist"),
         ):

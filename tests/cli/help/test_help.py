@@ -68,9 +68,9 @@ def test_a_page_has_commands_for_links_and_whole_code_blocks(run: Run) -> None:
 
 
 def test_a_command_does_not_hide_the_page_of_its_name(run: Run) -> None:
-    """Advice that names the topic `upgrade` must lead to the page."""
-    text = run("help", "upgrade").stdout
-    assert ("--run COMMAND" in text, "When the format has changed" in text) == (True, True)
+    """Advice that names the topic `backup` must lead to the page."""
+    text = run("help", "backup").stdout
+    assert ("Commands:" in text, "Scheduled backups" in text) == (True, True)
 
 
 def test_an_unknown_topic_is_named_with_the_near_one(run: Run) -> None:

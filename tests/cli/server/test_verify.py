@@ -1,4 +1,4 @@
-"""`raftcache verify` and `raftcache log dump` on what a real node left behind, sound and damaged."""
+"""`raftcache debug verify` and `raftcache debug log` on what a real node left behind, sound and damaged."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def stamps(data: Path) -> dict[Path, int]:
 
 def verified(run: Run, data: Path) -> Any:
     before = stamps(data)
-    result = run("verify", str(data), "-o", "json")
+    result = run("debug", "verify", str(data), "-o", "json")
     assert before == stamps(data)
     assert result.stdout, result.stderr
     found = json.loads(result.stdout)
@@ -96,12 +96,12 @@ def test_verdict_says_what_to_do(run: Run, data: Path, patterns: str, verdict: s
 
 def test_lost_entries_are_named(run: Run, original: Path, data: Path) -> None:
     """Entries are reported as lost only if no state has applied them."""
-    lines = run("log", "dump", str(data), "--shard", "1").stdout.splitlines()
+    lines = run("debug", "log", str(data), "--shard", "1").stdout.splitlines()
     first = next(line for line in lines if "key10" in line).split()[1]
     damage_entry(data)
     assert "repairs_itself" == verified(run, data)["verdict"]
     shutil.copytree(original.with_name("early"), data / "replicas", dirs_exist_ok=True)
-    assert f"entries {first} to {lines[-1].split()[1]}" in run("verify", str(data)).stdout
+    assert f"entries {first} to {lines[-1].split()[1]}" in run("debug", "verify", str(data)).stdout
 
 
 def test_page_that_would_kill_lmdb_is_a_finding(run: Run, data: Path) -> None:
@@ -144,42 +144,42 @@ def test_no_garbage_stops_the_tools(run: Run, original: Path, data: Path, seeds:
             elif rng.random() < 0.5:
                 (os.mkdir if rng.random() < 0.5 else os.mkfifo)(path)
         verified(run, data)
-        assert isinstance(run("log", "dump", str(data)).exception, SystemExit | None), seed
+        assert isinstance(run("debug", "log", str(data)).exception, SystemExit | None), seed
         shutil.rmtree(data)
         shutil.copytree(original, data)
 
 
 def test_other_directories_are_refused(run: Run, data: Path) -> None:
     """It refuses a foreign directory, and one whose node is running: files that change would look damaged."""
-    assert ExitCode.USAGE == run("verify", str(data / "log")).exit_code
+    assert ExitCode.USAGE == run("debug", "verify", str(data / "log")).exit_code
     with closing(OsDisk().open(str(data / "lock"))) as lock:
         assert lock.lock()
-        assert ExitCode.PRECONDITION == run("verify", str(data)).exit_code
+        assert ExitCode.PRECONDITION == run("debug", "verify", str(data)).exit_code
 
 
 def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> None:
     """Only the damaged entry is missing."""
     damage_entry(data)
     before = stamps(data)
-    result = run("log", "dump", str(data))
+    result = run("debug", "log", str(data))
     assert (ExitCode.UNHEALTHY, before) == (result.exit_code, stamps(data))
     assert [10] == [number for number in range(30) if f"key{number:02}" not in result.stdout]
     assert "secret" not in result.stdout
     _, index, _, status, *_ = next(line for line in result.stdout.splitlines() if "key11" in line).split()
-    one = run("log", "dump", str(data), "--shard", "1", "--from", index, "--to", index, "--values", "-o", "json")
+    one = run("debug", "log", str(data), "--shard", "1", "--from", index, "--to", index, "--values", "-o", "json")
     assert ("remnant", {"text": "secret11"}) == (status, json.loads(one.stdout)["commands"][0]["value"])
 
 
 def test_dump_never_shows_the_values_of_the_catalog(run: Run, data: Path) -> None:
     """They hold the hashes of passwords and tokens, so `--values` shows only their sizes."""
-    lines = run("log", "dump", str(data), "--shard", "0", "--values").stdout
+    lines = run("debug", "log", str(data), "--shard", "0", "--values").stdout
     assert re.search(r"key='metadata/\d+', value=<\d+ bytes>", lines)
     assert "next_replica" not in lines
 
 
 def test_the_folder_above_a_data_directory_points_to_it(run: Run, data: Path) -> None:
     """Given the parent of a data directory, as `raftcache dev` lays it out, the tool points to the data directory."""
-    assert f"did you mean {data}?" in run("verify", str(data.parent)).stderr
+    assert f"did you mean {data}?" in run("debug", "verify", str(data.parent)).stderr
 
 
 @pytest.mark.slow
@@ -194,7 +194,7 @@ def test_only_replica_is_told_to_recover(run: Run, data: Path, pattern: str, rea
     found = verified(run, data)
     assert any(reason in each["reason"] for each in found["damage"])
     assert "No other node has a replica" in found["advice"]
-    assert found["advice"] in run("verify", str(data)).stdout
+    assert found["advice"] in run("debug", "verify", str(data)).stdout
 
 
 def test_missing_manifest_is_reported(run: Run, data: Path) -> None:

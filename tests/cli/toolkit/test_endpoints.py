@@ -32,7 +32,7 @@ def cut_off() -> Iterator[FakeAdmin]:
 
 
 def test_status_shows_the_view_of_the_majority(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
-    """The view of the node that is cut off would send the operator to `raftcache recover`."""
+    """The view of the node that is cut off would send the operator to `raftcache debug recover`."""
     result = run("status", "--endpoints", f"{cut_off.address},{admin.address}")
     assert (ExitCode.OK, False) == (result.exit_code, "a shard is unavailable" in result.stdout)
 
@@ -50,7 +50,7 @@ def test_status_names_the_nodes_that_it_has_not_asked(run: Run, cut_off: FakeAdm
     assert "--endpoints 127.0.0.1:7410,127.0.0.1:7420" in run("status", "--endpoints", cut_off.address).stderr
 
 
-@pytest.mark.parametrize("command", ["cluster set balance off", "leader transfer 1", "node remove n3"])
+@pytest.mark.parametrize("command", ["cluster set balance off", "shard transfer-leader 1", "node remove n3"])
 def test_a_change_goes_to_the_majority(run: Run, cut_off: FakeAdmin, admin: FakeAdmin, command: str) -> None:
     """No time is spent on waiting for the node that is cut off."""
     result = run(*command.split(), "--endpoints", f"{cut_off.address},{admin.address}")

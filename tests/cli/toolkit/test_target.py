@@ -120,13 +120,13 @@ def test_the_file_of_profiles_is_private() -> None:
 
 def test_profiles_are_listed_selected_and_deleted(run: Run) -> None:
     """No output holds a secret, and a token that the user supplied is forgotten without a call to its cluster."""
-    assert "hunter2" not in run("profile", "list").output + run("profile", "list", "-o", "json").output
-    assert ExitCode.NOT_FOUND == run("profile", "use", "typo").exit_code
-    run("profile", "use", "staging")
+    assert "hunter2" not in run("auth", "profile", "list").output + run("auth", "profile", "list", "-o", "json").output
+    assert ExitCode.NOT_FOUND == run("auth", "profile", "use", "typo").exit_code
+    run("auth", "profile", "use", "staging")
     assert ("s:1", "staging") == sent()
-    assert (0, ("s:1", "")) == (run("logout").exit_code, sent())
-    run("profile", "delete", "staging")
-    listed = json.loads(run("profile", "list", "-o", "json").stdout)["profiles"]
+    assert (0, ("s:1", "")) == (run("auth", "logout").exit_code, sent())
+    run("auth", "profile", "delete", "staging")
+    listed = json.loads(run("auth", "profile", "list", "-o", "json").stdout)["profiles"]
     assert [("prod", False, "token")] == [(each["name"], each["current"], each["secret"]) for each in listed]
 
 
@@ -134,6 +134,6 @@ def test_logout_forgets_a_token_that_it_cannot_revoke(run: Run) -> None:
     """The exit code and the hint say that the token is still valid."""
     gone = Profile(endpoints=["127.0.0.1:1"], token="hunter2", token_id="abc", expires_ms=1)
     save_profiles(Profiles({"gone": gone}, "gone"))
-    result = run("logout", "--timeout", "100ms")
-    assert (ExitCode.UNAVAILABLE, True) == (result.exit_code, "raftcache token revoke abc" in result.output)
+    result = run("auth", "logout", "--timeout", "100ms")
+    assert (ExitCode.UNAVAILABLE, True) == (result.exit_code, "raftcache auth token revoke abc" in result.output)
     assert "hunter2" not in profiles_path().read_text()

@@ -1,4 +1,4 @@
-"""`raftcache top`, against a fake node and against real ones."""
+"""`raftcache cluster top`, against a fake node and against real ones."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def busy(admin: FakeAdmin) -> str:
 
 def test_a_pipe_gets_plain_tables_with_the_busiest_first(run: Run, busy: str) -> None:
     """What is unknown is not shown as 0, and the cluster's hit ratio weighs the namespaces by their reads."""
-    text = run("top", "-n", "1", "--endpoints", busy).stdout
+    text = run("cluster", "top", "-n", "1", "--endpoints", busy).stdout
     summary, nodes, namespaces, shards = (
         [" ".join(line.split()) for line in part.splitlines()] for part in text.split("\n\n")
     )
@@ -70,7 +70,7 @@ def test_it_outlasts_an_outage_but_not_a_refusal(run: Run, admin: FakeAdmin, mon
         node.client_address = admin.address
     errors = iter([Unavailable("stopping"), None, PermissionDenied("no role")])
     monkeypatch.setattr(WAIT, lambda _: setattr(admin, "cluster_error", next(errors)))
-    result = run("top", "--json", "--endpoints", admin.address)
+    result = run("cluster", "top", "--json", "--endpoints", admin.address)
     assert ["raftcache.top/v1"] * 2 == [json.loads(line)["schema"] for line in result.stdout.splitlines()]
     assert (ExitCode.PERMISSION, 1) == (result.exit_code, result.stderr.count("retrying"))
 
@@ -83,20 +83,30 @@ def test_it_asks_another_node_when_the_given_one_stops(
         for node in admin.clusters[0].nodes:
             node.client_address = other.address
         monkeypatch.setattr(WAIT, lambda _: admin.__exit__())
-        result = run("top", "-o", "json", "-n", "2", "--endpoints", admin.address)
+        result = run("cluster", "top", "-o", "json", "-n", "2", "--endpoints", admin.address)
     assert (ExitCode.OK, 2) == (result.exit_code, result.stdout.count("\n"))
 
 
 def test_a_wrong_address_ends_it_at_once(run: Run) -> None:
     """It retries only a cluster that has responded before."""
-    assert ExitCode.UNAVAILABLE == run("top", "--endpoints", "127.0.0.1:9").exit_code
+    assert ExitCode.UNAVAILABLE == run("cluster", "top", "--endpoints", "127.0.0.1:9").exit_code
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("state_home")
 def test_all_tables_fit_a_small_terminal_and_q_ends_it(busy: str) -> None:
     """The terminal has 24 lines of 80 columns."""
-    words = [sys.executable, "-m", "raftcache.cli", "top", "--endpoints", busy, "--timeout=1m", "--interval=1h"]
+    words = [
+        sys.executable,
+        "-m",
+        "raftcache.cli",
+        "cluster",
+        "top",
+        "--endpoints",
+        busy,
+        "--timeout=1m",
+        "--interval=1h",
+    ]
     with on_terminal(words, columns=80) as terminal:
         lines = click.unstyle(read_screen(terminal, until="\x1b[J")).splitlines()
         os.write(terminal, b"q")
@@ -109,7 +119,17 @@ def test_all_tables_fit_a_small_terminal_and_q_ends_it(busy: str) -> None:
 @pytest.mark.usefixtures("state_home")
 def test_sigterm_restores_the_terminal(busy: str) -> None:
     """Otherwise the terminal would no longer show what its user types."""
-    words = [sys.executable, "-m", "raftcache.cli", "top", "--endpoints", busy, "--timeout=1m", "--interval=1h"]
+    words = [
+        sys.executable,
+        "-m",
+        "raftcache.cli",
+        "cluster",
+        "top",
+        "--endpoints",
+        busy,
+        "--timeout=1m",
+        "--interval=1h",
+    ]
     with on_terminal(words) as terminal:
         read_screen(terminal, until="\x1b[J")
         wait_until(lambda: not termios.tcgetattr(terminal)[3] & termios.ECHO, "top to read the keyboard")
@@ -134,7 +154,7 @@ def test_a_real_node_reports_its_rates(run: Run, tmp_path: Path) -> None:
             def reported() -> bool:
                 full.get("k")
                 empty.get("k")
-                sample.update(json.loads(run("top", "--json", "-n", "1", *where).stdout))
+                sample.update(json.loads(run("cluster", "top", "--json", "-n", "1", *where).stdout))
                 return {"default": 1, "empty": 0} == {each["name"]: each["hit_ratio"] for each in sample["namespaces"]}
 
             wait_until(reported, "the hit ratios")

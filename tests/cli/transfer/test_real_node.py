@@ -96,7 +96,7 @@ def test_operations_on_values_refuse_a_collection(space: Space) -> None:
     space.push("l", 1)
     rc.put("h", b"plain")
     assert (b"plain", True) == (rc.get("h").value, bool(rc.delete("s")))
-    space.cli("del-range", "--yes", "--prefix", "l")
+    space.cli("del", "--yes", "--prefix", "l")
     assert {b"h", b"k"} == set(space.keys())
 
 
@@ -204,7 +204,7 @@ def test_an_evicted_temporary_key_fails_the_import(space: Space, monkeypatch: py
 
     def evicting(writer: CollectionWriter, part: Any, ttl: Any) -> None:
         if part.number == 1:
-            space.cli("del-range", "--yes", "--prefix", "l:")
+            space.cli("del", "--yes", "--prefix", "l:")
         write(writer, part, ttl)
 
     monkeypatch.setattr(CollectionWriter, "write", evicting)
@@ -313,9 +313,7 @@ def test_an_rdb_file_is_recognised() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "command", ["del-range --all", "namespace drop {}", "namespace set {} --max-bytes 4B --evict lru"]
-)
+@pytest.mark.parametrize("command", ["del --all", "namespace drop {}", "namespace set {} --max-bytes 4B --evict lru"])
 def test_keys_are_counted_and_kept_without_a_confirmation(space: Space, command: str) -> None:
     """The count includes the key that was written a moment ago."""
     space.client.put("k", b"")

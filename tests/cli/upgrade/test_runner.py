@@ -128,7 +128,7 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
 ) -> None:
     """The restart command runs once per host, even if it returns early, and then the feature level is raised."""
     admin.clusters = [upgraded(count) for count in range(4) for _ in range(3)]
-    result = run("upgrade", "--run", f"echo {{host}} >> {tmp_path}/ran", "--endpoint", admin.address)
+    result = run("cluster", "upgrade", "--run", f"echo {{host}} >> {tmp_path}/ran", "--endpoint", admin.address)
     assert ExitCode.OK == result.exit_code
     assert "n1\nn2\nn3\n" == (tmp_path / "ran").read_text()
     assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
@@ -137,7 +137,7 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
 def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
     """A dry run lists the remaining hosts and runs nothing."""
     admin.clusters = [upgraded(2)]
-    result = run("upgrade", "--dry-run", "--run", "false {host}", "--endpoint", admin.address)
+    result = run("cluster", "upgrade", "--dry-run", "--run", "false {host}", "--endpoint", admin.address)
     assert [f"stop n3, install {VERSION}, start it", "raise the feature level"] == result.stdout.splitlines()[:2]
     assert [] == admin.changes
 
@@ -153,7 +153,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
 )
 def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: ExitCode, said: str) -> None:
     """A failed upgrade reports the reason and leaves the feature level unchanged."""
-    result = run("upgrade", *words, "--endpoint", admin.address)
+    result = run("cluster", "upgrade", *words, "--endpoint", admin.address)
     assert (code, []) == (result.exit_code, changes_of_level(admin))
     assert said in result.stderr
 
@@ -167,7 +167,7 @@ def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: F
     for node, version in zip(cluster.nodes, ("", "0.4.0", "0.4.0"), strict=True):
         node.version = version
     admin.clusters = [cluster]
-    result = run("upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
+    result = run("cluster", "upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
     assert (ExitCode.PRECONDITION, []) == (result.exit_code, admin.changes)
     assert "n2 runs 0.4.0" in result.stderr
     assert "raftcache backup save" in result.stderr
@@ -184,7 +184,10 @@ def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.Monkey
 
 def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
     """Each restart is recorded first, so a cancel or another operator can stop it; a failed command leaves the job paused."""
-    assert ExitCode.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
+    assert ExitCode.FAILURE == run("cluster", "restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
     assert admin_pb2.ROLLING_RESTART_STATE_PAUSED == admin.changes[-1].state
     admin.error = PreconditionFailed("operation 7 was cancelled")
-    assert ExitCode.PRECONDITION == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
+    assert (
+        ExitCode.PRECONDITION
+        == run("cluster", "restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
+    )

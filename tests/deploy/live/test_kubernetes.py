@@ -170,14 +170,14 @@ def test_users_follow_the_values_and_data_outlives_the_release(sandbox: Sandbox,
     release.apply(roles=shop("read", "write"), users={"web": {"roles": ["shop", "readonly"]}, "old": {"roles": []}})
     first, second = release.password("web"), "a-password-of-my-own"
     assert 0 == exit_code("web", first, "put shop:cart 3")
-    sandbox.run("kubectl exec raftcache-0 -- raftcache user add by-hand --no-password --timeout 60s")
+    sandbox.run("kubectl exec raftcache-0 -- raftcache auth user add by-hand --no-password --timeout 60s")
 
     sandbox.run(f"kubectl create secret generic mine --from-literal=password={second}")
     release.values["backup"] = {"enabled": False}
     release.apply(roles=shop("read"), users={"web": {"roles": ["shop"], "existingSecret": "mine"}})
     for password, command in ((first, "get shop:cart"), (second, "put shop:cart 4"), (second, "get other")):
         assert ExitCode.PERMISSION == exit_code("web", password, command)
-    users = json.loads(sandbox.run("kubectl exec raftcache-0 -- raftcache user list -o json"))["users"]
+    users = json.loads(sandbox.run("kubectl exec raftcache-0 -- raftcache auth user list -o json"))["users"]
     assert {"admin", "helm", "web", "by-hand"} == {user["name"] for user in users}
     sandbox.run(*guide("Change the cluster"))
     with pytest.raises(AssertionError, match="cannot be lowered"):

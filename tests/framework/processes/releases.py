@@ -11,7 +11,7 @@ _major, _minor, _ = version.VERSION.split(".", 2)
 NEXT = f"{_major}.{int(_minor) + 1}.0"
 NEXT_LEVEL = feature_level.NEWEST + 1
 ORDER = re.compile(r"now: (?:stop|restart) (\w+)")
-"""Matches the line in which `raftcache upgrade` or `raftcache restart` asks the operator to restart a node."""
+"""Matches the line in which `raftcache cluster upgrade` or `raftcache cluster restart` asks the operator to restart a node."""
 
 
 def become_next_release() -> None:

@@ -282,10 +282,10 @@ def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.M
     for prefix in ("app", "other"):
         both.old.rpush(f"{prefix}:large", *range(40))
         both.old.sadd(f"{prefix}:small", 1)
-    both.run("role", "create", "app", "--read", "--write", "--namespace", "redis-*", "--prefix", "app:")
-    both.run("user", "add", "app", "--role", "app", "--no-password")
-    both.run("user", "add", "ada", "--role", "admin", "--generate-password")
-    app, ada = (re.findall(r"rct_\w+", both.run("token", "create", user))[0] for user in ("app", "ada"))
+    both.run("auth", "role", "create", "app", "--read", "--write", "--namespace", "redis-*", "--prefix", "app:")
+    both.run("auth", "user", "add", "app", "--role", "app", "--no-password")
+    both.run("auth", "user", "add", "ada", "--role", "admin", "--generate-password")
+    app, ada = (re.findall(r"rct_\w+", both.run("auth", "token", "create", user))[0] for user in ("app", "ada"))
     monkeypatch.setenv("RAFTCACHE_TOKEN", ada)
     both.run("auth", "enable")
     try:

@@ -120,7 +120,7 @@ def test_a_loaded_cluster_is_closed_saved_restored_and_recovered(tmp_path: Path)
         assert ["UNAUTHENTICATED"] * 3 == [outcome(node) for node in new.nodes]
 
     survivor = old.nodes[2].data
-    old.run("recover", survivor, "--to", tmp_path / "rescued", "--yes")
+    old.run("debug", "recover", survivor, "--to", tmp_path / "rescued", "--yes")
     with new_cluster(tmp_path / "recovered", 1) as new:
         new.start_closed("boss", for_restore=True)
         new.run("backup", "restore", tmp_path / "rescued", user="boss")

@@ -84,7 +84,7 @@ def stages(cluster: Cluster) -> Iterator[str]:
 
         wait_until(settled, what, poll_seconds=0.5)
 
-    operate(cluster, "upgrade", install=lambda node: setattr(node, "release", None))
+    operate(cluster, "cluster", "upgrade", install=lambda node: setattr(node, "release", None))
     yield "upgraded from the last release"
 
     operate(cluster, "cluster", "set", "balance.after", "2s")
@@ -109,7 +109,14 @@ def stages(cluster: Cluster) -> Iterator[str]:
     assert [0, 0] == [node.stop() for node in cluster.nodes[1::2]]
     yield "shrunk to three"
 
-    operate(cluster, "upgrade", "--to", releases.NEXT, install=lambda node: setattr(node, "module", releases.__name__))
+    operate(
+        cluster,
+        "cluster",
+        "upgrade",
+        "--to",
+        releases.NEXT,
+        install=lambda node: setattr(node, "module", releases.__name__),
+    )
     yield "upgraded to the next release"
 
 
@@ -133,7 +140,7 @@ async def test_workers_see_no_error_while_a_cluster_grows_heals_shrinks_and_is_u
             await asyncio.to_thread(go_through, cluster, workers)
             workers.running = False
         await workers.read_everything(cluster.endpoints)
-        info, history = cluster.info(), operate(cluster, "jobs", "history")
+        info, history = cluster.info(), operate(cluster, "jobs", "list", "--ended")
     write_history(tmp_path / "history.jsonl", workers.history)
     assert [] == workers.errors
     assert dict.fromkeys(("n1", "n3", "n5"), releases.NEXT) == {node.name: node.version for node in info.nodes}

@@ -161,8 +161,8 @@ def test_a_host_stops_and_is_replaced_without_a_failed_request(tmp_path: Path) -
             fresh.start()
             command("node", "replace", "n1", fresh.peer_address, "--wait", "--endpoint", hosts.nodes[1].address)
         wait_serving(fresh, 2)
-        assert 7 == len(json.loads(command("verify", host.data, "-o", "json"))["replicas"])
-        assert "nodes/2" in command("recover", host.data, "--dry-run")
+        assert 7 == len(json.loads(command("debug", "verify", host.data, "-o", "json"))["replicas"])
+        assert "nodes/2" in command("debug", "recover", host.data, "--dry-run")
 
 
 @long

@@ -1,4 +1,4 @@
-"""`raftcache recover` on what real nodes left on their disks: what it says, and which keys its backup has."""
+"""`raftcache debug recover` on what real nodes left on their disks: what it says, and which keys its backup has."""
 
 import json
 import shutil
@@ -61,7 +61,7 @@ def disks(originals: Path, tmp_path: Path) -> Iterator[list[Path]]:
 
 
 def run(*arguments: object) -> Result:
-    return CliRunner().invoke(main, ["recover", *map(str, arguments)], catch_exceptions=False)
+    return CliRunner().invoke(main, ["debug", "recover", *map(str, arguments)], catch_exceptions=False)
 
 
 def recovered(*disks: Path) -> tuple[list[bytes], str]:

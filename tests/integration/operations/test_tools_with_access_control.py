@@ -56,10 +56,10 @@ def test_the_other_commands_work_with_the_least_role(closed: Closed) -> None:
     cluster.run("import", token=tokens["app"], stdin='{"key": "imported", "value": "1"}')
     assert "imported" in cluster.run("export", token=tokens["app"])
     assert "imported" in cluster.run("shell", token=tokens["app"], stdin="scan imp\n")
-    cluster.run("bench", "--duration", "50ms", "--clients", 1, "--keys", 10, token=tokens["app"])
-    cluster.run("upgrade", "--dry-run", token=tokens["ops"])
+    cluster.run("debug", "bench", "--duration", "50ms", "--clients", 1, "--keys", 10, token=tokens["app"])
+    cluster.run("cluster", "upgrade", "--dry-run", token=tokens["ops"])
     node_token = (cluster.nodes[0].data / "admin.token").read_text().strip()
-    assert "role operator" in cluster.run("restart", token=node_token, code=ExitCode.USAGE)
+    assert "role operator" in cluster.run("cluster", "restart", token=node_token, code=ExitCode.USAGE)
     assert re.search(r"access +ok +on; 5 users", cluster.run("doctor", token=tokens["watcher"]))
 
 
@@ -70,7 +70,7 @@ def test_no_tool_and_no_log_shows_a_secret(closed: Closed, tmp_path: Path) -> No
     cluster.run("put", "traced", "v", user="app")
     cluster.run("get", "k", user="nobody", code=ExitCode.PERMISSION)
     cluster.run("get", "k", token=tokens["app"] + "0", code=ExitCode.PERMISSION)
-    cluster.run("support", "bundle", tmp_path / "bundle.zip", user="root")
+    cluster.run("debug", "bundle", tmp_path / "bundle.zip", user="root")
     with ZipFile(tmp_path / "bundle.zip") as bundle:
         shown = {name: bundle.read(name).decode() for name in bundle.namelist()}
     assert {} == json.loads(shown["manifest.json"])["missing"]
@@ -82,8 +82,8 @@ def test_no_tool_and_no_log_shows_a_secret(closed: Closed, tmp_path: Path) -> No
     show("doctor -o json", "events -o json", "status -o json", "config show", f"backup save {tmp_path}/b -o json")
     show(f"backup list {tmp_path}/b -o json", f"backup verify {tmp_path}/b")
     node.kill()  # The offline tools need that, so this test is the last of its file.
-    show(f"verify {node.data}", f"log dump {node.data} --values", f"log dump {node.data} --values -o json")
-    show(f"recover {node.data} --dry-run -o json")
+    show(f"debug verify {node.data}", f"debug log {node.data} --values", f"debug log {node.data} --values -o json")
+    show(f"debug recover {node.data} --dry-run -o json")
     for path in (node.log, *node.data.glob("*.log*")):
         shown[path.name] = path.read_text()
 

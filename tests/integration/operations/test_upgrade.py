@@ -91,15 +91,21 @@ def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> N
 
 @pytest.mark.long
 def test_command_leads_through_an_upgrade_and_back(cluster: Cluster) -> None:
-    """`raftcache upgrade` raises the level only at the end of the way forward."""
+    """`raftcache cluster upgrade` raises the level only at the end of the way forward."""
     ways = (NEXT, ["--keep-level"], NEWEST), (VERSION, [], NEWEST), (NEXT, [], NEXT_LEVEL)
     with PutClient(cluster) as client:
         for release, options, level in ways:
             module = MODULES[release]
             operate(
-                cluster, "upgrade", "--to", release, *options, install=lambda node, m=module: setattr(node, "module", m)
+                cluster,
+                "cluster",
+                "upgrade",
+                "--to",
+                release,
+                *options,
+                install=lambda node, m=module: setattr(node, "module", m),
             )
             assert ({release}, level) == (versions(cluster), cluster.info().feature_level)
     assert {} == client.errors
     assert [] == lost(cluster, client.acknowledged)
-    assert f"upgrade to {NEXT}" in operate(cluster, "jobs", "history")
+    assert f"upgrade to {NEXT}" in operate(cluster, "jobs", "list", "--ended")

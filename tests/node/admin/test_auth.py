@@ -243,7 +243,7 @@ async def test_new_passwords_are_hashed_by_one_other_thread(monkeypatch: pytest.
 def test_enable_refuses_to_lock_its_caller_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """It needs an administrator, and that administrator's true credentials or `force`."""
     cluster = AuthCluster(monkeypatch, 1)
-    with pytest.raises(PreconditionFailed, match="user add NAME --role admin"):
+    with pytest.raises(PreconditionFailed, match="auth user add NAME --role admin"):
         cluster.call("EnableAuth", force=True)
     cluster.add_user("root", "admin")
     for login, why in (

@@ -216,19 +216,19 @@ def apply_namespaces(values: Document) -> None:
 
 def apply_roles(wanted: dict[str, Document]) -> None:
     """Creates the `wanted` roles, and gives them exactly their rights."""
-    existing = {each["name"]: each for each in raftcache("role", "list")["roles"]}
+    existing = {each["name"]: each for each in raftcache("auth", "role", "list")["roles"]}
     for name, rights in wanted.items():
         if name not in existing:
-            raftcache("role", "create", name)
+            raftcache("auth", "role", "create", name)
         old, new = rights_options(existing.get(name, {})), rights_options(rights)
         for verb, changes in (("grant", new - old), ("revoke", old - new)):
             for options in sorted(changes):
-                raftcache("role", verb, name, *options)
+                raftcache("auth", "role", verb, name, *options)
 
 
 def rights_options(rights: Document) -> set[tuple[str, ...]]:
-    """Returns the options of `raftcache role grant` for each single right of a role. It accepts the form of the values
-    and that of `raftcache role list`.
+    """Returns the options of `raftcache auth role grant` for each single right of a role. It accepts the form of the values
+    and that of `raftcache auth role list`.
     """
     found: set[tuple[str, ...]] = {
         ("--scripts" if name == "scripts" else f"--privilege={name}",) for name in rights.get("privileges", [])
@@ -247,22 +247,22 @@ def rights_options(rights: Document) -> set[tuple[str, ...]]:
 
 def apply_users(wanted: dict[str, Document]) -> None:
     """Gives the `wanted` users exactly their roles and passwords, and deletes those whom earlier values had added."""
-    existing = {each["name"]: set(each["roles"]) for each in raftcache("user", "list")["users"]}
+    existing = {each["name"]: set(each["roles"]) for each in raftcache("auth", "user", "list")["users"]}
     for name, user in wanted.items():
         roles, password = {*user["roles"], MANAGED_ROLE}, f"--new-password-file={PASSWORDS}/{name}"
         if name not in existing:
-            raftcache("user", "add", name, password, *(f"--role={role}" for role in sorted(roles)))
+            raftcache("auth", "user", "add", name, password, *(f"--role={role}" for role in sorted(roles)))
             continue
-        raftcache("user", "password", name, password)
+        raftcache("auth", "user", "password", name, password)
         for verb, changes in (("grant", roles - existing[name]), ("revoke", existing[name] - roles)):
             if changes:
-                raftcache("user", verb, name, *sorted(changes))
+                raftcache("auth", "user", verb, name, *sorted(changes))
     for name, roles in existing.items():
         if MANAGED_ROLE in roles and name not in wanted:
             if name == "backup":
                 # Backups were switched off, so the cluster must not report them as overdue.
                 raftcache("backup", "expect", "never")
-            raftcache("user", "delete", name)
+            raftcache("auth", "user", "delete", name)
 
 
 def main(name: str, *arguments: str) -> None:

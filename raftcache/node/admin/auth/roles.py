@@ -10,7 +10,7 @@ from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
 
 
 class RoleAdmin:
-    """Serves the admin calls behind `raftcache role`. They raise the errors of `AuthTable` and of
+    """Serves the admin calls behind `raftcache auth role`. They raise the errors of `AuthTable` and of
     `AuthTableUpdater.update`.
     """
 
@@ -30,7 +30,7 @@ class RoleAdmin:
             if old is None:
                 return table.with_role(name, rights)
             if old.minus(rights) != Role() or rights.minus(old) != Role():
-                raise PreconditionFailed(f"role {name} exists with other rights: `raftcache role grant` adds some")
+                raise PreconditionFailed(f"role {name} exists with other rights: `raftcache auth role grant` adds some")
             return table
 
         return await self._updater.update(
@@ -51,7 +51,7 @@ class RoleAdmin:
             if _includes_any(rest, revoke):
                 raise PreconditionFailed(
                     f"role {name} would keep that right through a wider grant. Revoke the wider one, and grant what is to "
-                    f"remain; `raftcache role show {name}` lists its grants"
+                    f"remain; `raftcache auth role show {name}` lists its grants"
                 )
             return changed
 

@@ -88,5 +88,5 @@ async def _check_no_lockout(caller: AdminCaller, enabled: AuthTable) -> None:
         why = refusal.message if login.secret else "you gave no credentials"
     raise PreconditionFailed(
         f"you would lock yourself out: {why}. Repeat the command with the credentials of an administrator "
-        "(RAFTCACHE_USER and RAFTCACHE_PASSWORD, or `raftcache login`), or add --force"
+        "(RAFTCACHE_USER and RAFTCACHE_PASSWORD, or `raftcache auth login`), or add --force"
     )

@@ -26,7 +26,7 @@ _TOKEN: Final = re.compile(TOKEN_PREFIX + rb"[0-9a-f]{12}_[0-9a-f]{64}")
 
 
 class TokenAdmin:
-    """Serves the admin calls behind `raftcache token`. They raise the errors of `AuthTable` and of
+    """Serves the admin calls behind `raftcache auth token`. They raise the errors of `AuthTable` and of
     `AuthTableUpdater.update`.
     """
 
@@ -74,7 +74,7 @@ class TokenAdmin:
             valid = sum(each.user == user and each.expires_ms > now_ms for each in table.tokens.values())
             if valid >= OWN_TOKENS_MAX and not caller.has(Privilege.ADMIN):
                 raise PreconditionFailed(
-                    f"user {user} has {valid} tokens: `raftcache token revoke` removes unused ones"
+                    f"user {user} has {valid} tokens: `raftcache auth token revoke` removes unused ones"
                 )
             return table.with_token(token_id, token)
 
@@ -92,7 +92,8 @@ class TokenAdmin:
         """
         if not _TOKEN_ID.fullmatch(token_id):
             raise InvalidRequest(
-                "the id of a token has 12 hexadecimal digits; `raftcache token list` shows it", metadata={"field": "id"}
+                "the id of a token has 12 hexadecimal digits; `raftcache auth token list` shows it",
+                metadata={"field": "id"},
             )
         self._updater.admit_own_change(caller)
 

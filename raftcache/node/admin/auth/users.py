@@ -30,7 +30,7 @@ class PasswordAction(Enum):
 
 
 class UserAdmin:
-    """Serves the admin calls behind `raftcache user`. They raise the errors of `AuthTable` and of
+    """Serves the admin calls behind `raftcache auth user`. They raise the errors of `AuthTable` and of
     `AuthTableUpdater.update`.
     """
 

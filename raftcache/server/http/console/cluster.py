@@ -20,7 +20,7 @@ Document = dict[str, Any]
 
 EVENTS_MAX = 100
 ENDED_JOBS_MAX = 10
-"""The number of ended jobs that the console shows. Like `EVENTS_MAX` it fills a screen; `raftcache jobs history` has
+"""The number of ended jobs that the console shows. Like `EVENTS_MAX` it fills a screen; `raftcache jobs list --ended` has
 more.
 """
 

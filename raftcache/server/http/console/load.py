@@ -99,7 +99,7 @@ class WindowedCounts(Generic[_Counted]):
 
 class LoadRecorder:
     """Records this node's rates, errors, latencies, resources and hot keys in windows of 5 s, and reports them to the node
-    that serves the console or `raftcache top`.
+    that serves the console or `raftcache cluster top`.
     """
 
     def __init__(self, node: Node, metrics: Metrics, sampler: KeySampler, memory_used: Callable[[], int]) -> None:
@@ -201,7 +201,7 @@ class LoadRecorder:
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 
     def _latest_window(self, _: None) -> LoadWindow:
-        """Returns this node's load in the latest window of 5 s, for `raftcache top`."""
+        """Returns this node's load in the latest window of 5 s, for `raftcache cluster top`."""
         namespaces = [(*counted, rate) for counted, rate in self._activity.latest_rates().items()]
         return LoadWindow(self._latest.node, self._latest.shards, namespaces)
 

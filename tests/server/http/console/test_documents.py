@@ -232,7 +232,7 @@ def test_a_key_cannot_disguise_itself() -> None:
 
 
 def test_rates_cover_the_latest_window_or_all_that_are_kept() -> None:
-    """`raftcache top` shows the former, and the console the latter."""
+    """`raftcache cluster top` shows the former, and the console the latter."""
     counts = WindowedCounts[str](2)
     for total, seconds in ((1000, 5), (1010, 5), (1090, 10)):
         counts.end_window({"hits": total}, seconds)

@@ -94,7 +94,7 @@ def _acl(client: RedisClient, arguments: list[bytes]) -> object:
     """
     if keyword(arguments[1]) != b"WHOAMI":
         raise CommandError(
-            "ERR ACL has only WHOAMI here: manage access with `raftcache user`, `raftcache role` and `raftcache token`"
+            "ERR ACL has only WHOAMI here: manage access with `raftcache auth user`, `raftcache auth role` and `raftcache auth token`"
         )
     if len(arguments) > 2:
         raise wrong_arity("acl|whoami")

@@ -1,0 +1,131 @@
+"""Names the command that somebody means by an unknown one: a typo, another store's name, or a former name.
+
+A suggestion is only shown, and never run. So each command has one name, and no guess deletes anything.
+"""
+
+import difflib
+from collections.abc import Sequence
+
+import click
+
+SYNONYMS: dict[str, tuple[str, ...]] = {
+    "get": ("read", "mget", "getset", "getdel", "getex", "fetch", "show", "exists"),
+    "put": ("set", "write", "store", "setnx", "setex"),
+    "put KEY NEW --if-value EXPECTED": ("cas",),
+    "put KEY VALUE --append": ("append",),
+    "del": ("delete", "remove", "rm", "unset", "unlink"),
+    "del --prefix PREFIX": ("del-range",),
+    "del --all": ("flush", "flushdb", "flushall"),
+    "scan": ("list", "ls", "keys", "range"),
+    "scan --count": ("count", "dbsize"),
+    "scan --random": ("random-key", "randomkey"),
+    "incr": ("add", "incrby", "increment", "decr"),
+    "ttl KEY --set TTL": ("touch", "expire", "pexpire", "expireat"),
+    "ttl KEY --set never": ("persist",),
+    "watch": ("subscribe", "psubscribe"),
+    "txn": ("transaction", "multi"),
+    "lease show": ("lease timetolive",),
+    "lock": ("elect", "campaign"),
+    "status": ("health", "info", "ping", "endpoint", "alarm", "cluster health", "cluster info"),
+    "cluster top": ("top", "stat", "stats", "monitor"),
+    "cluster upgrade": ("upgrade",),
+    "cluster restart": ("restart", "node restart"),
+    "cluster set": ("config set",),
+    "init": ("cluster create",),
+    "node": ("nodes", "member", "members"),
+    "node list": ("node status", "cluster nodes"),
+    "node join": ("join",),
+    "node drain": ("drain", "cordon", "node cordon"),
+    "node undrain": ("uncordon", "node uncordon"),
+    "node decommission": ("decommission",),
+    "shard": ("shards",),
+    "shard locate": ("locate",),
+    "shard split": ("split",),
+    "shard replicas move": ("move", "shard move"),
+    "shard transfer-leader": ("leader", "move-leader"),
+    "jobs list --ended": ("jobs history",),
+    "namespace": ("select", "ns"),
+    "backup": ("snapshot",),
+    "backup save": ("save", "bgsave", "backup create"),
+    "backup restore": ("restore",),
+    "auth": ("acl", "rbac"),
+    "auth login": ("login",),
+    "auth logout": ("logout",),
+    "auth profile": ("profile",),
+    "auth whoami": ("whoami",),
+    "auth user": ("user", "users"),
+    "auth user add": ("adduser",),
+    "auth user password": ("passwd", "password"),
+    "auth role": ("role", "roles"),
+    "auth token": ("token", "tokens"),
+    "serve": ("start", "run", "server"),
+    "debug bench": ("bench", "benchmark"),
+    "debug bundle": ("support", "debug zip"),
+    "debug log": ("log",),
+    "debug recover": ("recover",),
+    "debug verify": ("verify",),
+    "dev": ("demo", "stop", "kill", "ps", "logs"),
+    "shell": ("cli", "repl", "console", "interactive"),
+    "help": ("man", "doc", "docs"),
+    "--version": ("version",),
+    "--completion SHELL": ("completion",),
+}
+"""Command lines, each with the names that people try for it. Spelling alone would suggest `get` for `set`."""
+
+VERBS = (
+    ("add", "create", "new", "join", "grant"),
+    ("delete", "remove", "drop", "del", "rm", "revoke"),
+    ("list", "ls", "ps"),
+    ("show", "get", "describe", "info"),
+)
+"""Verbs that mean the same in any group. The first one that the group has is suggested."""
+
+_MEANT = {name: line for line, names in SYNONYMS.items() for name in names}
+
+
+def find_command(ctx: click.Context, words: Sequence[str]) -> click.Context | None:
+    """Returns a context for the command that `words` name, such as `("shard", "list")`, or None if there is none."""
+    found = ctx.find_root()
+    for word in words:
+        command = found.command.get_command(found, word) if isinstance(found.command, click.Group) else None
+        if command is None:
+            return None
+        found = click.Context(command, parent=found, info_name=word)
+    return found
+
+
+def subcommand_names(ctx: click.Context, words: Sequence[str]) -> list[str]:
+    """Returns the commands of the group that `words` name, or none if they name no group."""
+    found = find_command(ctx, words)
+    return found.command.list_commands(found) if found and isinstance(found.command, click.Group) else []
+
+
+def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) -> str:
+    """Returns a question that names the command which `words` probably mean, or an empty string.
+
+    The words are corrected one by one, so `member add` leads to `node join`. `typos` allows a guess by spelling.
+    """
+    path: list[str] = []
+    for word in words:
+        names = subcommand_names(ctx, path)
+        if not names or word.startswith("-"):
+            break
+        if meant := _by_meaning(ctx, path, word.lower()):
+            path = meant
+        elif typos and (near := difflib.get_close_matches(word, names, n=1, cutoff=0.6 if path else 0.5)):
+            path += near
+        else:
+            break
+    return "" if path == list(words[: len(path)]) else f"Did you mean `raftcache {' '.join(path)}`?"
+
+
+def _by_meaning(ctx: click.Context, path: list[str], word: str) -> list[str]:
+    """Returns the command line that `word` stands for in the group `path`, or an empty list."""
+    if line := _MEANT.get(" ".join([*path, word])):
+        return line.split()
+    verbs = next((each for each in VERBS if word in each), ())
+    for name in (word, *verbs):
+        if name in subcommand_names(ctx, path):
+            return [*path, name]
+    # `cluster status` means `status`, but `backup del` does not mean `del`.
+    return [word] if path == ["cluster"] and not verbs and word in subcommand_names(ctx, []) else []
