@@ -9,11 +9,11 @@ import time
 from benchmarks.measure.statistics import percentile
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.suite.throughput import SEED, VALUE, keys_of
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
@@ -27,12 +27,12 @@ def slices_us(records: LmdbRecords) -> list[int]:
     """Writes `KEYS` new keys, and returns the CPU time of every flush slice in microseconds, sorted."""
     ranges, term = ((Slot(0), Slot(SLOT_COUNT)),), Term(1)
     StateMachine.create(records, shard=ShardId(1), ranges=ranges, index=Index(1), term=term, configuration=b"")
-    machine, keys, taken = StateMachine(records, KvLimits()), keys_of(KEYS), []
+    machine, keys, taken = StateMachine(records, LimitsSection()), keys_of(KEYS), []
     random.Random(SEED).shuffle(keys)
     for at in range(0, KEYS, PUTS_PER_ENTRY):
         puts = Command(PutMany(keys[at : at + PUTS_PER_ENTRY], [VALUE] * PUTS_PER_ENTRY), SHARD_WIDE)
         machine.apply(Index(machine.applied_index + 1), term, encode_batch([puts], proposed_ms=0))
-        if machine.write_back.unstored_bytes >= EngineSettings().memtable_bytes:
+        if machine.write_back.unstored_bytes >= EngineSettings().storage.memtable_bytes:
             machine.begin_flush()
         while machine.write_back.storing:
             began_ns = time.thread_time_ns()

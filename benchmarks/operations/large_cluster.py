@@ -21,18 +21,17 @@ from typing import TypeVar
 from benchmarks.run import say
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.gateway.grpc.kv.service import _encode_shard_map
-from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.server import RedisServer
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.redis.state.topology import POLL_INTERVAL_MS
 from raftcache.ids import NodeId, ShardId
 from raftcache.server.listeners import build_routes
 from raftcache.server.metric_samples import sample_node
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.telemetry.metrics import NodeCollector, new_registry, render
 from raftcache.telemetry.samples import PeerSample
@@ -106,7 +105,7 @@ class TimedCluster(InProcessCluster):
         for _ in range(count):
             self.ticks += 1
             for node in self:
-                node.clock.advance_ns(self.settings.tick_ns)
+                node.clock.advance_ns(self.settings.raft.tick_ns)
             for node in self.running():
                 self.timed(node, node.engine.tick)
                 node.network.sent.clear()
@@ -199,10 +198,10 @@ def measure_redis(nodes: TimedCluster) -> None:
     """Measures the polls by which the cluster ports learn the topology, and the commands that return it."""
     servers = {}
     for node in nodes:
-        gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, KvLimits(), GatewaySettings())
-        limiter = ClientLimiter(ClientLimits(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=print)
+        gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, LimitsSection(), GatewaySettings())
+        limiter = ClientLimiter(Config(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=print)
         loop = SimpleNamespace(call_soon=node.scheduler.call_soon, call_later=_ignore)
-        servers[node] = RedisServer(gateway, node.server, limiter, RedisSettings(), loop)
+        servers[node] = RedisServer(gateway, node.server, limiter, RedisSection(), loop)
         gateway.routes.table()
     with nodes.report(f"the poll of the Redis topology that each node makes every {POLL_INTERVAL_MS} ms"):
         for node, server in servers.items():

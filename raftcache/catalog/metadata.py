@@ -161,7 +161,7 @@ class ClusterMetadata:
     next_change: int = 1
     """The id that the next job gets, or the next membership change that has no job."""
     session_limits: dict[str, int] = field(default_factory=dict)
-    """The limits on client sessions, by their field names in `KvLimits`, taken from the node that created the cluster.
+    """The limits on client sessions, by their field names in `LimitsSection`, taken from the node that created the cluster.
     They affect the replicated state, so every shard must be created with the same values.
     """
     settings: ClusterSettings = field(default_factory=ClusterSettings)

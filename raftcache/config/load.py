@@ -32,7 +32,7 @@ from raftcache.config.quantities import (
     parse_duration,
     parse_size,
 )
-from raftcache.config.settings import AUTO, Config, Setting, SettingType
+from raftcache.config.settings import AUTO, Config, Setting, SettingType, setting_of
 from raftcache.config.validation import check, minimum_of
 from raftcache.errors import ConfigError
 from raftcache.net.addresses import parse_address
@@ -141,13 +141,6 @@ def section_type(section: "Field[object]") -> type:
     assert factory is not MISSING, section.name
     assert isinstance(factory, type), section.name
     return factory
-
-
-def setting_of(item: "Field[object]") -> Setting:
-    """Returns the type, range and description of a setting, given its field in a section's dataclass."""
-    setting = item.metadata["setting"]
-    assert isinstance(setting, Setting), item.name
-    return setting
 
 
 def section_names() -> list[str]:
@@ -358,7 +351,7 @@ def format_value(setting: Setting, number: int) -> str:
 def _check_range(setting: Setting, number: int) -> int:
     """Returns `number` if the setting allows it. Raises: `ValueError` otherwise."""
     if not setting.lo <= number <= setting.hi:
-        lo, hi = format_value(setting, int(setting.lo)), format_value(setting, int(setting.hi))
+        lo, hi = format_value(setting, setting.lo), format_value(setting, setting.hi)
         raise ValueError(f"is out of range; the range is {lo} to {hi}")
     return number
 

@@ -1,9 +1,9 @@
 """Every setting of a node, with its default, its allowed range and its description.
 
 Rules of this file:
-- each section of the configuration file is a frozen dataclass. Its fields are declared with `_size`, `_count` and the
-  like, which attach the range and the description. The loader, the sample file and the documentation read them there,
-  so none of the three can differ from this file;
+- each section of the configuration file is a frozen dataclass. A field's metadata has its range and its description.
+  The loader, the sample file and the documentation read them there, so none of the three can differ from this file;
+- components take whole sections, and declare no default again. This module is compiled, because every request reads it;
 - the description of a limit says where its number comes from;
 - settings belong to one node, and may differ between nodes during a rolling restart. So the state machine never reads a
   setting when it applies a command, or replicas would diverge. It uses fixed ceilings.
@@ -11,7 +11,7 @@ Rules of this file:
 `load` reads the file and the environment; nothing here does.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import Field, dataclass, field
 from enum import Enum
 
 from raftcache.config.quantities import GIB, KIB, MIB, TIB
@@ -19,7 +19,9 @@ from raftcache.config.quantities import GIB, KIB, MIB, TIB
 # --- Ceilings: constants of the format, equal in every node of this release ---------------------------------------
 
 KEY_BYTES_CEILING = 64 * KIB
-"""The highest allowed `limits.key_bytes_max`, which is the longest key that the state machine stores."""
+"""The highest allowed `limits.key_bytes_max`, which is the longest key that can be stored. Finding its slot and its
+record takes half a millisecond.
+"""
 
 VALUE_BYTES_CEILING = 16 * MIB
 """The highest allowed `limits.value_bytes_max`. A value must fit into one frame and one log entry; larger data belongs
@@ -28,10 +30,12 @@ in an object store.
 
 TRANSACTION_OPERATIONS_CEILING = 1_024
 TRANSACTION_BYTES_CEILING = 32 * MIB
-"""The highest allowed `limits.transaction_bytes_max`, because a transaction must fit into one log entry."""
+"""The highest allowed `limits.transaction_bytes_max`, because a transaction must fit into one log entry. It is twice the
+largest value, so one compare-and-write always fits.
+"""
 SESSION_REPLY_BYTES_CEILING = 32 * MIB
 """The highest allowed `limits.session_reply_bytes_max`, because a session and its saved responses are stored in one
-record. All five ceilings copy constants of the state machine, which this layer cannot import; a test compares them.
+record. The last response may exceed it.
 """
 
 MEMORY_BYTES_MIN = 256 * MIB
@@ -73,68 +77,71 @@ class Setting:
 
     kind: SettingType
     description: str
-    lo: float = 0
-    hi: float = 0
+    lo: int = 0
+    hi: int = 0
     choices: tuple[str, ...] = ()
 
 
 _KEY = "setting"
 
 
-def _text(default: str, *, description: str) -> str:
-    """Declares a dataclass field for a setting that is any text."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.TEXT, description)})
+def setting_of(item: "Field[object]") -> Setting:
+    """Returns the declaration of the setting that is the field `item` of a section."""
+    setting = item.metadata[_KEY]
+    assert isinstance(setting, Setting), item.name
+    return setting
 
 
-def _address(default: str, *, description: str) -> str:
-    """Declares a dataclass field for a setting that is `host:port` or empty."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.ADDRESS, description)})
+def _text(*, description: str) -> dict[str, Setting]:
+    """Describes a setting that is any text."""
+    return {_KEY: Setting(SettingType.TEXT, description)}
 
 
-def _size(default: int, lo: int, hi: int, *, description: str) -> int:
-    """Declares a dataclass field for a setting in bytes, from `lo` to `hi` inclusive."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.SIZE, description, lo, hi)})
+def _address(*, description: str) -> dict[str, Setting]:
+    """Describes a setting that is `host:port` or empty."""
+    return {_KEY: Setting(SettingType.ADDRESS, description)}
 
 
-def _duration_ms(default: int, lo: int, hi: int, *, description: str) -> int:
-    """Declares a dataclass field for a setting in milliseconds, from `lo` to `hi` inclusive."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.DURATION_MS, description, lo, hi)})
+def _size(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+    """Describes a setting in bytes, from `lo` to `hi` inclusive."""
+    return {_KEY: Setting(SettingType.SIZE, description, lo, hi)}
 
 
-def _duration_us(default: int, lo: int, hi: int, *, description: str) -> int:
-    """Declares a dataclass field for a setting in microseconds, from `lo` to `hi` inclusive."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.DURATION_US, description, lo, hi)})
+def _duration_ms(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+    """Describes a setting in milliseconds, from `lo` to `hi` inclusive."""
+    return {_KEY: Setting(SettingType.DURATION_MS, description, lo, hi)}
 
 
-def _count(default: int, lo: int, hi: int, *, description: str) -> int:
-    """Declares a dataclass field for an integer setting, from `lo` to `hi` inclusive."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.COUNT, description, lo, hi)})
+def _duration_us(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+    """Describes a setting in microseconds, from `lo` to `hi` inclusive."""
+    return {_KEY: Setting(SettingType.DURATION_US, description, lo, hi)}
 
 
-def _count_or_auto(default: str, lo: int, hi: int, *, description: str) -> str:
-    """Declares a dataclass field for a setting that is `auto`, or an integer from `lo` to `hi` inclusive, kept as
+def _count(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+    """Describes an integer setting, from `lo` to `hi` inclusive."""
+    return {_KEY: Setting(SettingType.COUNT, description, lo, hi)}
+
+
+def _count_or_auto(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+    """Describes a setting that is `auto`, or an integer from `lo` to `hi` inclusive, kept as
     text.
     """
-    return field(default=default, metadata={_KEY: Setting(SettingType.COUNT_OR_AUTO, description, lo, hi)})
+    return {_KEY: Setting(SettingType.COUNT_OR_AUTO, description, lo, hi)}
 
 
-def _ratio(default: float, *, description: str) -> float:
-    """Declares a dataclass field for a setting from 0.0 to 1.0."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.RATIO, description, 0.0, 1.0)})
+def _ratio(*, description: str) -> dict[str, Setting]:
+    """Describes a setting from 0.0 to 1.0."""
+    return {_KEY: Setting(SettingType.RATIO, description, 0, 1)}
 
 
-def _flag(default: bool, *, description: str) -> bool:
-    """Declares a dataclass field for a setting that is true or false."""
-    return field(default=default, metadata={_KEY: Setting(SettingType.FLAG, description)})
+def _flag(*, description: str) -> dict[str, Setting]:
+    """Describes a setting that is true or false."""
+    return {_KEY: Setting(SettingType.FLAG, description)}
 
 
-def _choice(default: str, *choices: str, description: str) -> str:
-    """Declares a dataclass field for a setting that is one of `choices`."""
-    assert default in choices, (default, choices)
-    return field(
-        default=default,
-        metadata={_KEY: Setting(SettingType.CHOICE, description, choices=choices)},
-    )
+def _choice(*choices: str, description: str) -> dict[str, Setting]:
+    """Describes a setting that is one of `choices`."""
+    return {_KEY: Setting(SettingType.CHOICE, description, choices=choices)}
 
 
 # --- The sections, in the order of the file -----------------------------------------------------------------------
@@ -144,41 +151,56 @@ def _choice(default: str, *choices: str, description: str) -> str:
 class NodeSection:
     """The settings that identify a node: its name, data directory and failure domains. Its id is generated."""
 
-    name: str = _text("", description="The node's name in lists and logs. If empty, the machine's host name is used.")
-    data_dir: str = _text(
-        "raftcache-data",
-        description="The directory for all of the node's data. It must be on a local file system. A relative path "
-        "starts at the working directory. Under systemd and in the container image the default is "
-        "$STATE_DIRECTORY, which is /var/lib/raftcache.",
+    name: str = field(
+        default="",
+        metadata=_text(description="The node's name in lists and logs. If empty, the machine's host name is used."),
     )
-    processes: str = _count_or_auto(
-        "1",
-        1,
-        PROCESSES_MAX,
-        description="The number of nodes that this host runs, each in its own process. They share data_dir and "
-        "limits.memory_bytes_max. `auto` runs one for each core that the host or container may use. Their "
-        "`host` label defaults to `name`.",
+    data_dir: str = field(
+        default="raftcache-data",
+        metadata=_text(
+            description="The directory for all of the node's data. It must be on a local file system. A relative path "
+            "starts at the working directory. Under systemd and in the container image the default is "
+            "$STATE_DIRECTORY, which is /var/lib/raftcache."
+        ),
     )
-    zone: str = _text(
-        "",
-        description="The node's zone. A shard's replicas are spread over zones. If empty, the value of `raftcache "
-        "node label` applies.",
+    processes: str = field(
+        default="1",
+        metadata=_count_or_auto(
+            1,
+            PROCESSES_MAX,
+            description="The number of nodes that this host runs, each in its own process. They share data_dir and "
+            "limits.memory_bytes_max. `auto` runs one for each core that the host or container may use. Their "
+            "`host` label defaults to `name`.",
+        ),
     )
-    rack: str = _text(
-        "",
-        description="The node's rack. Within a zone, replicas are spread over racks. If empty, the value of "
-        "`raftcache node label` applies.",
+    zone: str = field(
+        default="",
+        metadata=_text(
+            description="The node's zone. A shard's replicas are spread over zones. If empty, the value of `raftcache "
+            "node label` applies."
+        ),
     )
-    host: str = _text(
-        "",
-        description="The node's machine. Two replicas of a shard never share a host. If empty, the value of "
-        "`raftcache node label` applies; without that, the node counts as a host of its own.",
+    rack: str = field(
+        default="",
+        metadata=_text(
+            description="The node's rack. Within a zone, replicas are spread over racks. If empty, the value of "
+            "`raftcache node label` applies."
+        ),
     )
-    realm: str = _text(
-        "",
-        description="A name that keeps copies of a cluster apart: nodes and clients talk only to nodes of their own "
-        "realm. Set it on every copy that runs elsewhere, such as staging, before its first start, so "
-        "that the copy never joins the original.",
+    host: str = field(
+        default="",
+        metadata=_text(
+            description="The node's machine. Two replicas of a shard never share a host. If empty, the value of "
+            "`raftcache node label` applies; without that, the node counts as a host of its own."
+        ),
+    )
+    realm: str = field(
+        default="",
+        metadata=_text(
+            description="A name that keeps copies of a cluster apart: nodes and clients talk only to nodes of their own "
+            "realm. Set it on every copy that runs elsewhere, such as staging, before its first start, so "
+            "that the copy never joins the original."
+        ),
     )
 
 
@@ -186,39 +208,58 @@ class NodeSection:
 class ListenSection:
     """The settings of the addresses on which the node listens, and of those that it advertises to others."""
 
-    client: str = _address("127.0.0.1:7400", description="The address for gRPC clients. Port 0 takes any free port.")
-    peer: str = _address("127.0.0.1:7401", description="The address for the other nodes.")
-    admin: str = _address(
-        "127.0.0.1:7402",
-        description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing and shows no "
-        "values. It speaks HTTPS if tls.admin_cert is set.",
+    client: str = field(
+        default="127.0.0.1:7400",
+        metadata=_address(description="The address for gRPC clients. Port 0 takes any free port."),
     )
-    redis: str = _address(
-        "",
-        description="The address for Redis clients, where the node acts as a single Redis server with all keys. Empty "
-        "turns it off.",
+    peer: str = field(default="127.0.0.1:7401", metadata=_address(description="The address for the other nodes."))
+    admin: str = field(
+        default="127.0.0.1:7402",
+        metadata=_address(
+            description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing and shows no "
+            "values. It speaks HTTPS if tls.admin_cert is set."
+        ),
     )
-    redis_cluster: str = _address(
-        "",
-        description="The address for Redis Cluster clients, where the node acts as a node of a Redis Cluster. Empty "
-        "turns it off.",
+    redis: str = field(
+        default="",
+        metadata=_address(
+            description="The address for Redis clients, where the node acts as a single Redis server with all keys. Empty "
+            "turns it off."
+        ),
     )
-    advertise_client: str = _address(
-        "",
-        description="The address that clients are told to dial. It defaults to `client`, and is required if that is a "
-        "wildcard (0.0.0.0).",
+    redis_cluster: str = field(
+        default="",
+        metadata=_address(
+            description="The address for Redis Cluster clients, where the node acts as a node of a Redis Cluster. Empty "
+            "turns it off."
+        ),
     )
-    advertise_peer: str = _address(
-        "", description="The address that the other nodes are told to dial. It defaults to `peer`."
+    advertise_client: str = field(
+        default="",
+        metadata=_address(
+            description="The address that clients are told to dial. It defaults to `client`, and is required if that is a "
+            "wildcard (0.0.0.0)."
+        ),
     )
-    advertise_admin: str = _address(
-        "", description="The address that operators' tools are told to dial. It defaults to `admin`."
+    advertise_peer: str = field(
+        default="",
+        metadata=_address(description="The address that the other nodes are told to dial. It defaults to `peer`."),
     )
-    advertise_redis_cluster: str = _address(
-        "", description="The address that Redis Cluster clients are told to dial. It defaults to `redis_cluster`."
+    advertise_admin: str = field(
+        default="",
+        metadata=_address(description="The address that operators' tools are told to dial. It defaults to `admin`."),
     )
-    port_step: int = _count(
-        10, 1, 10_000, description="With node.processes, node n listens on the ports above plus n times this step."
+    advertise_redis_cluster: str = field(
+        default="",
+        metadata=_address(
+            description="The address that Redis Cluster clients are told to dial. It defaults to `redis_cluster`."
+        ),
+    )
+    port_step: int = field(
+        default=10,
+        metadata=_count(
+            1, 10_000, description="With node.processes, node n listens on the ports above plus n times this step."
+        ),
     )
 
     @property
@@ -232,10 +273,10 @@ class ListenSection:
         return self.advertise_admin or self.admin
 
 
-def _client_auth(port: str, note: str = "") -> str:
-    """Declares a dataclass field for the setting that says whether clients of `port` must present a certificate."""
+def _client_auth(port: str, note: str = "") -> dict[str, Setting]:
+    """Describes the setting that says whether clients of `port` must present a certificate."""
     description = f"Whether clients of {port} must present a certificate. `auto` is `required` if client_ca is set, and otherwise `off`."
-    return _choice("auto", "auto", "required", "optional", "off", description=f"{description} {note}".strip())
+    return _choice("auto", "required", "optional", "off", description=f"{description} {note}".strip())
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,50 +285,72 @@ class TlsSection:
     loopback addresses only.
     """
 
-    client_cert: str = _text("", description="The certificate chain of the gRPC and Redis ports.")
-    client_key: str = _text("", description="The private key of client_cert.")
-    client_ca: str = _text(
-        "",
-        description="The authorities that must have signed a client's certificate. If empty, no port asks "
-        "clients for one.",
+    client_cert: str = field(
+        default="", metadata=_text(description="The certificate chain of the gRPC and Redis ports.")
     )
-    peer_cert: str = _text(
-        "", description="The certificate chain for connections between nodes, used both to listen and to dial."
+    client_key: str = field(default="", metadata=_text(description="The private key of client_cert."))
+    client_ca: str = field(
+        default="",
+        metadata=_text(
+            description="The authorities that must have signed a client's certificate. If empty, no port asks "
+            "clients for one."
+        ),
     )
-    peer_key: str = _text("", description="The private key of peer_cert.")
-    peer_ca: str = _text(
-        "",
-        description="The authorities that must have signed the other nodes' certificates. TLS between nodes is always "
-        "mutual.",
+    peer_cert: str = field(
+        default="",
+        metadata=_text(
+            description="The certificate chain for connections between nodes, used both to listen and to dial."
+        ),
     )
-    admin_cert: str = _text(
-        "", description="The certificate chain of the admin port, which then speaks HTTPS. It may be client_cert."
+    peer_key: str = field(default="", metadata=_text(description="The private key of peer_cert."))
+    peer_ca: str = field(
+        default="",
+        metadata=_text(
+            description="The authorities that must have signed the other nodes' certificates. TLS between nodes is always "
+            "mutual."
+        ),
     )
-    admin_key: str = _text("", description="The private key of admin_cert.")
-    grpc_client_auth: str = _client_auth("listen.client", "The `grpcio` server does not support `optional`.")
-    redis_client_auth: str = _client_auth("listen.redis")
-    redis_cluster_client_auth: str = _client_auth("listen.redis_cluster")
-    admin_client_auth: str = _client_auth("listen.admin", "With `required`, probes need a certificate too.")
-    user_field: str = _choice(
-        "common_name",
-        "common_name",
-        "dns",
-        "uri",
-        "email",
-        description="The field of a client's certificate that is compared with the certificate names of users: the "
-        "subject's common name, or the subject alternative names of one kind.",
+    admin_cert: str = field(
+        default="",
+        metadata=_text(
+            description="The certificate chain of the admin port, which then speaks HTTPS. It may be client_cert."
+        ),
     )
-    node_names: str = _text(
-        "",
-        description="The names in the certificates of nodes, separated by commas; `*` matches any text. The peer port "
-        "then accepts only a certificate whose common name, DNS name or URI matches. It is required if one authority "
-        "signs for both clients and nodes, unless that is the one of `raftcache certs`.",
+    admin_key: str = field(default="", metadata=_text(description="The private key of admin_cert."))
+    grpc_client_auth: str = field(
+        default="auto", metadata=_client_auth("listen.client", "The `grpcio` server does not support `optional`.")
     )
-    insecure: bool = _flag(
-        False,
-        description="Allows listening beyond loopback addresses without TLS, and with neither auth.required nor "
-        "required client certificates. Passwords then cross the network in the clear, and without access control "
-        "anybody who reaches the ports can read and change all data.",
+    redis_client_auth: str = field(default="auto", metadata=_client_auth("listen.redis"))
+    redis_cluster_client_auth: str = field(default="auto", metadata=_client_auth("listen.redis_cluster"))
+    admin_client_auth: str = field(
+        default="auto", metadata=_client_auth("listen.admin", "With `required`, probes need a certificate too.")
+    )
+    user_field: str = field(
+        default="common_name",
+        metadata=_choice(
+            "common_name",
+            "dns",
+            "uri",
+            "email",
+            description="The field of a client's certificate that is compared with the certificate names of users: the "
+            "subject's common name, or the subject alternative names of one kind.",
+        ),
+    )
+    node_names: str = field(
+        default="",
+        metadata=_text(
+            description="The names in the certificates of nodes, separated by commas; `*` matches any text. The peer port "
+            "then accepts only a certificate whose common name, DNS name or URI matches. It is required if one authority "
+            "signs for both clients and nodes, unless that is the one of `raftcache certs`."
+        ),
+    )
+    insecure: bool = field(
+        default=False,
+        metadata=_flag(
+            description="Allows listening beyond loopback addresses without TLS, and with neither auth.required nor "
+            "required client certificates. Passwords then cross the network in the clear, and without access control "
+            "anybody who reaches the ports can read and change all data."
+        ),
     )
 
     @property
@@ -319,38 +382,48 @@ def client_auth_setting(port: str) -> str:
 class AuthSection:
     """The settings of access control on this node. Users, roles and tokens belong to the cluster: see `raftcache auth`."""
 
-    required: bool = _flag(
-        False,
-        description="Makes clients sign in at this node from its first start, and keeps it out of any cluster whose "
-        "access control is off. A port beyond loopback needs this, or required client certificates.",
+    required: bool = field(
+        default=False,
+        metadata=_flag(
+            description="Makes clients sign in at this node from its first start, and keeps it out of any cluster whose "
+            "access control is off. A port beyond loopback needs this, or required client certificates."
+        ),
     )
-    bootstrap_token_file: str = _text(
-        "",
-        description="A file with a secret of at least 32 characters that signs in as an administrator until the node "
-        "belongs to a cluster, for `raftcache init` from another machine. On the node's own machine, admin.token in "
-        "data_dir does that at any time.",
+    bootstrap_token_file: str = field(
+        default="",
+        metadata=_text(
+            description="A file with a secret of at least 32 characters that signs in as an administrator until the node "
+            "belongs to a cluster, for `raftcache init` from another machine. On the node's own machine, admin.token in "
+            "data_dir does that at any time."
+        ),
     )
-    grace_ms: int = _duration_ms(
-        900_000,
-        2_000,
-        7 * 86_400_000,
-        description="How long a node that cannot reach the catalog goes on with its copy of the users and roles. It hears "
-        "of no revocation meanwhile, and refuses clients afterwards. The default outlasts the reboot of a host.",
+    grace_ms: int = field(
+        default=900_000,
+        metadata=_duration_ms(
+            2_000,
+            7 * 86_400_000,
+            description="How long a node that cannot reach the catalog goes on with its copy of the users and roles. It hears "
+            "of no revocation meanwhile, and refuses clients afterwards. The default outlasts the reboot of a host.",
+        ),
     )
-    audit_log: str = _choice(
-        "file",
-        "file",
-        "stderr",
-        "off",
-        description="Where sign-ins, refusals and changes are recorded, as JSON lines. `file` means audit-access.log and "
-        "audit-changes.log in the data directory.",
+    audit_log: str = field(
+        default="file",
+        metadata=_choice(
+            "file",
+            "stderr",
+            "off",
+            description="Where sign-ins, refusals and changes are recorded, as JSON lines. `file` means audit-access.log and "
+            "audit-changes.log in the data directory.",
+        ),
     )
-    audit_bytes_max: int = _size(
-        64 * MIB,
-        64 * KIB,
-        1 * TIB,
-        description="The disk space that each of the two audit logs may take, with its older files. The oldest quarter is "
-        "deleted when it is full. The default holds about 300,000 records.",
+    audit_bytes_max: int = field(
+        default=64 * MIB,
+        metadata=_size(
+            64 * KIB,
+            1 * TIB,
+            description="The disk space that each of the two audit logs may take, with its older files. The oldest quarter is "
+            "deleted when it is full. The default holds about 300,000 records.",
+        ),
     )
 
 
@@ -358,89 +431,111 @@ class AuthSection:
 class StorageSection:
     """The settings of the write-ahead log, the stored state, and their disk."""
 
-    segment_bytes: int = _size(
-        32 * MIB,
-        1 * MIB,
-        1 * GIB,
-        description="The size of one log segment, which is allocated before use (etcd: 64 MB). "
-        "Smaller segments free disk space sooner; larger ones are replaced less often.",
+    segment_bytes: int = field(
+        default=32 * MIB,
+        metadata=_size(
+            1 * MIB,
+            1 * GIB,
+            description="The size of one log segment, which is allocated before use (etcd: 64 MB). "
+            "Smaller segments free disk space sooner; larger ones are replaced less often.",
+        ),
     )
-    log_bytes_per_checkpoint: int = _size(
-        64 * MIB,
-        64 * KIB,
-        64 * GIB,
-        description="A shard takes a checkpoint after at most this many bytes of log. This bounds what a restart replays: 64 "
-        "MiB hold about half a million commands of 130 bytes, which take about 5 s. With many shards they are more frequent, because the shards share "
-        "half of log_bytes_max.",
+    log_bytes_per_checkpoint: int = field(
+        default=64 * MIB,
+        metadata=_size(
+            64 * KIB,
+            64 * GIB,
+            description="A shard takes a checkpoint after at most this many bytes of log. This bounds what a restart replays: 64 "
+            "MiB hold about half a million commands of 130 bytes, which take about 5 s. With many shards they are more frequent, because the shards share "
+            "half of log_bytes_max.",
+        ),
     )
-    scrub_bytes_per_second: int = _size(
-        2 * MIB,
-        0,
-        GIB,
-        description="The lowest rate at which the node rereads its records, checkpoints and log to find corruption. 0 "
-        "turns that off. A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
+    scrub_bytes_per_second: int = field(
+        default=2 * MIB,
+        metadata=_size(
+            0,
+            GIB,
+            description="The lowest rate at which the node rereads its records, checkpoints and log to find corruption. 0 "
+            "turns that off. A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
+        ),
     )
-    scrub_pass_ms: int = _duration_ms(
-        2 * 3_600_000,
-        60_000,
-        30 * 24 * 3_600_000,
-        description="The time within which the node rereads all its data. With much data it exceeds "
-        "scrub_bytes_per_second for that, but never takes more than 5 % of its event loop's time.",
+    scrub_pass_ms: int = field(
+        default=2 * 3_600_000,
+        metadata=_duration_ms(
+            60_000,
+            30 * 24 * 3_600_000,
+            description="The time within which the node rereads all its data. With much data it exceeds "
+            "scrub_bytes_per_second for that, but never takes more than 5 % of its event loop's time.",
+        ),
     )
-    trailing_log_bytes: int = _size(
-        16 * MIB,
-        0,
-        64 * GIB,
-        description="The bytes of log that a shard keeps below its checkpoint, so that a follower that was briefly "
-        "away needs no snapshot (etcd: 5,000 entries). With many shards each keeps less, because they "
-        "share a quarter of log_bytes_max.",
+    trailing_log_bytes: int = field(
+        default=16 * MIB,
+        metadata=_size(
+            0,
+            64 * GIB,
+            description="The bytes of log that a shard keeps below its checkpoint, so that a follower that was briefly "
+            "away needs no snapshot (etcd: 5,000 entries). With many shards each keeps less, because they "
+            "share a quarter of log_bytes_max.",
+        ),
     )
-    log_bytes_max: int = _size(
-        1 * GIB,
-        4 * MIB,
-        1 * TIB,
-        description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest segment "
-        "drops the log below its checkpoint; if that is not enough, it writes a new checkpoint. While a "
-        "replica catches up, the log may grow to eight times this size, as long as twice "
-        "disk_free_bytes_min is free.",
+    log_bytes_max: int = field(
+        default=1 * GIB,
+        metadata=_size(
+            4 * MIB,
+            1 * TIB,
+            description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest segment "
+            "drops the log below its checkpoint; if that is not enough, it writes a new checkpoint. While a "
+            "replica catches up, the log may grow to eight times this size, as long as twice "
+            "disk_free_bytes_min is free.",
+        ),
     )
-    shard_bytes_max: int = _size(
-        0,
-        0,
-        16 * TIB,
-        description="The maximum size of one shard's records on disk. With 0, only the disk limits it. At 90 % the "
-        "shard refuses writes and still serves reads and deletes; the last 10 % is for writes in flight.",
+    shard_bytes_max: int = field(
+        default=0,
+        metadata=_size(
+            0,
+            16 * TIB,
+            description="The maximum size of one shard's records on disk. With 0, only the disk limits it. At 90 % the "
+            "shard refuses writes and still serves reads and deletes; the last 10 % is for writes in flight.",
+        ),
     )
-    watch_history_bytes: int = _size(
-        16 * MIB,
-        64 * KIB,
-        64 * GIB,
-        description="The memory for the recent changes of all shards, from which watchers resume. A change takes its "
-        "key, its old and its new value, and 270 bytes. A watcher that is further behind gets COMPACTED.",
+    watch_history_bytes: int = field(
+        default=16 * MIB,
+        metadata=_size(
+            64 * KIB,
+            64 * GIB,
+            description="The memory for the recent changes of all shards, from which watchers resume. A change takes its "
+            "key, its old and its new value, and 270 bytes. A watcher that is further behind gets COMPACTED.",
+        ),
     )
-    memtable_bytes: int = _size(
-        32 * MIB,
-        64 * KIB,
-        64 * GIB,
-        description="The memory for the recent writes of all shards together. They are flushed to LMDB in key order, "
-        "which takes a quarter of the CPU time. More memory helps if the frequently written keys then fit "
-        "into it. A restart does not depend on it, because the log has all writes. It may be at most a "
-        "quarter of the node's memory.",
+    memtable_bytes: int = field(
+        default=32 * MIB,
+        metadata=_size(
+            64 * KIB,
+            64 * GIB,
+            description="The memory for the recent writes of all shards together. They are flushed to LMDB in key order, "
+            "which takes a quarter of the CPU time. More memory helps if the frequently written keys then fit "
+            "into it. A restart does not depend on it, because the log has all writes. It may be at most a "
+            "quarter of the node's memory.",
+        ),
     )
-    sync_inline_below_us: int = _duration_us(
-        1_000,
-        0,
-        100_000,
-        description="If an fdatasync takes less than this on average, it runs on the event loop, because a thread "
-        "adds 50 us on an idle node and 500 us on a busy one. It always runs in a thread while a "
-        "checkpoint is written or other requests wait, or if this is 0.",
+    sync_inline_below_us: int = field(
+        default=1_000,
+        metadata=_duration_us(
+            0,
+            100_000,
+            description="If an fdatasync takes less than this on average, it runs on the event loop, because a thread "
+            "adds 50 us on an idle node and 500 us on a busy one. It always runs in a thread while a "
+            "checkpoint is written or other requests wait, or if this is 0.",
+        ),
     )
-    disk_free_bytes_min: int = _size(
-        256 * MIB,
-        0,
-        1 * TIB,
-        description="With less free disk space the node refuses writes and transfers its leaderships, but keeps "
-        "voting. The default holds several segments, so that the log never meets a full disk.",
+    disk_free_bytes_min: int = field(
+        default=256 * MIB,
+        metadata=_size(
+            0,
+            1 * TIB,
+            description="With less free disk space the node refuses writes and transfers its leaderships, but keeps "
+            "voting. The default holds several segments, so that the log never meets a full disk.",
+        ),
     )
 
 
@@ -448,284 +543,374 @@ class StorageSection:
 class RaftSection:
     """The settings of Raft's timing and limits. The timing must be the same on all nodes."""
 
-    tick_ms: int = _duration_ms(
-        100, 5, 1_000, description="The length of a tick, which is the unit of the settings that end in _ticks."
+    tick_ms: int = field(
+        default=100,
+        metadata=_duration_ms(
+            5, 1_000, description="The length of a tick, which is the unit of the settings that end in _ticks."
+        ),
     )
-    heartbeat_ticks: int = _count(
-        2,
-        1,
-        10,
-        description="The interval of a leader's heartbeats. At 200 ms, 64 idle shards take two thirds of the CPU time "
-        "that they take at 100 ms (etcd's interval). Five heartbeats must be lost before an election "
-        "begins.",
+    heartbeat_ticks: int = field(
+        default=2,
+        metadata=_count(
+            1,
+            10,
+            description="The interval of a leader's heartbeats. At 200 ms, 64 idle shards take two thirds of the CPU time "
+            "that they take at 100 ms (etcd's interval). Five heartbeats must be lost before an election "
+            "begins.",
+        ),
     )
-    quiesce_after_ticks: int = _count(
-        20,
-        0,
-        36_000,
-        description="A shard quiesces after it was idle for this long: one coalesced heartbeat between two nodes then "
-        "replaces the heartbeats of all quiesced shards. A request ends that at once, and failover takes "
-        "no longer. 0 means that this node's replicas never quiesce.",
+    quiesce_after_ticks: int = field(
+        default=20,
+        metadata=_count(
+            0,
+            36_000,
+            description="A shard quiesces after it was idle for this long: one coalesced heartbeat between two nodes then "
+            "replaces the heartbeats of all quiesced shards. A request ends that at once, and failover takes "
+            "no longer. 0 means that this node's replicas never quiesce.",
+        ),
     )
-    election_timeout_ticks: int = _count(
-        10,
-        5,
-        100,
-        description="The election timeout T. A follower that hears no leader for T to 2T-1 ticks starts an election "
-        "(etcd: 1 s). It must be at least five heartbeats, so that one lost message starts none. However "
-        "short T is, no node votes within 500 ms of hearing a leader.",
+    election_timeout_ticks: int = field(
+        default=10,
+        metadata=_count(
+            5,
+            100,
+            description="The election timeout T. A follower that hears no leader for T to 2T-1 ticks starts an election "
+            "(etcd: 1 s). It must be at least five heartbeats, so that one lost message starts none. However "
+            "short T is, no node votes within 500 ms of hearing a leader.",
+        ),
     )
-    entry_bytes_max: int = _size(
-        1 * MIB,
-        4 * KIB,
-        64 * MIB,
-        description="Commands are batched into one log entry until it has this many bytes. A larger command gets an "
-        "entry of its own.",
+    entry_bytes_max: int = field(
+        default=1 * MIB,
+        metadata=_size(
+            4 * KIB,
+            64 * MIB,
+            description="Commands are batched into one log entry until it has this many bytes. A larger command gets an "
+            "entry of its own.",
+        ),
     )
-    entry_commands_max: int = _count(
-        4_096,
-        1,
-        65_536,
-        description="The maximum number of commands in one log entry. It limits applying one entry to some tens of "
-        "milliseconds.",
+    entry_commands_max: int = field(
+        default=4_096,
+        metadata=_count(
+            1,
+            65_536,
+            description="The maximum number of commands in one log entry. It limits applying one entry to some tens of "
+            "milliseconds.",
+        ),
     )
-    batches_in_flight_max: int = _count(
-        2,
-        1,
-        64,
-        description="The maximum number of log entries of one shard that are being written. The next entry fills "
-        "while the last one is synced, so batches grow with the load. A higher limit is slower, because "
-        "the entries get smaller.",
+    batches_in_flight_max: int = field(
+        default=2,
+        metadata=_count(
+            1,
+            64,
+            description="The maximum number of log entries of one shard that are being written. The next entry fills "
+            "while the last one is synced, so batches grow with the load. A higher limit is slower, because "
+            "the entries get smaller.",
+        ),
     )
-    append_bytes_max: int = _size(
-        1 * MIB,
-        4 * KIB,
-        64 * MIB,
-        description="The maximum bytes of entries in one append message. A message has at least one entry (etcd: 1 "
-        "MiB).",
+    append_bytes_max: int = field(
+        default=1 * MIB,
+        metadata=_size(
+            4 * KIB,
+            64 * MIB,
+            description="The maximum bytes of entries in one append message. A message has at least one entry (etcd: 1 "
+            "MiB).",
+        ),
     )
-    inflight_messages_max: int = _count(
-        256,
-        1,
-        65_536,
-        description="The maximum number of unacknowledged append messages to one follower (etcd: 512; TiKV: 256).",
+    inflight_messages_max: int = field(
+        default=256,
+        metadata=_count(
+            1,
+            65_536,
+            description="The maximum number of unacknowledged append messages to one follower (etcd: 512; TiKV: 256).",
+        ),
     )
-    inflight_bytes_max: int = _size(
-        8 * MIB,
-        64 * KIB,
-        1 * GIB,
-        description="The maximum bytes of unacknowledged append messages to one follower. A gigabit link with a round "
-        "trip of 50 ms holds 6 MiB.",
+    inflight_bytes_max: int = field(
+        default=8 * MIB,
+        metadata=_size(
+            64 * KIB,
+            1 * GIB,
+            description="The maximum bytes of unacknowledged append messages to one follower. A gigabit link with a round "
+            "trip of 50 ms holds 6 MiB.",
+        ),
     )
-    uncommitted_bytes_max: int = _size(
-        64 * MIB,
-        1 * MIB,
-        4 * GIB,
-        description="A leader refuses proposals while it has this many bytes of uncommitted entries. The default is "
-        "one checkpoint's worth of log (CockroachDB: twice its log limit of 16 MiB).",
+    uncommitted_bytes_max: int = field(
+        default=64 * MIB,
+        metadata=_size(
+            1 * MIB,
+            4 * GIB,
+            description="A leader refuses proposals while it has this many bytes of uncommitted entries. The default is "
+            "one checkpoint's worth of log (CockroachDB: twice its log limit of 16 MiB).",
+        ),
     )
-    committed_bytes_max_per_ready: int = _size(
-        4 * MIB,
-        64 * KIB,
-        256 * MIB,
-        description="The maximum bytes of committed entries that a replica applies in one step. At about 100 MiB/s "
-        "the default blocks the event loop for at most 40 ms.",
+    committed_bytes_max_per_ready: int = field(
+        default=4 * MIB,
+        metadata=_size(
+            64 * KIB,
+            256 * MIB,
+            description="The maximum bytes of committed entries that a replica applies in one step. At about 100 MiB/s "
+            "the default blocks the event loop for at most 40 ms.",
+        ),
     )
-    reads_pending_max: int = _count(
-        1_024,
-        1,
-        65_536,
-        description="The maximum number of pending read-index rounds of one shard. One round serves many linearizable "
-        "reads.",
+    reads_pending_max: int = field(
+        default=1_024,
+        metadata=_count(
+            1,
+            65_536,
+            description="The maximum number of pending read-index rounds of one shard. One round serves many linearizable "
+            "reads.",
+        ),
     )
-    learner_lag_entries_max: int = _count(
-        64,
-        1,
-        1_000_000,
-        description="A learner that is at most this many entries behind its leader has caught up, and may become a "
-        "voter (Raft thesis, section 4.2.1).",
+    learner_lag_entries_max: int = field(
+        default=64,
+        metadata=_count(
+            1,
+            1_000_000,
+            description="A learner that is at most this many entries behind its leader has caught up, and may become a "
+            "voter (Raft thesis, section 4.2.1).",
+        ),
     )
-    snapshots_out_max: int = _count(
-        2, 1, 64, description="The maximum number of snapshots that the node sends at once. Each slows other traffic."
+    snapshots_out_max: int = field(
+        default=2,
+        metadata=_count(
+            1, 64, description="The maximum number of snapshots that the node sends at once. Each slows other traffic."
+        ),
     )
-    snapshot_bytes_per_second: int = _size(
-        256 * MIB,
-        0,
-        1 * TIB,
-        description="The rate limit for sending one snapshot; 0 means no limit. At the default, two snapshots take "
-        "less than half of 10 Gbit/s. Lower it on a slower network or disk to leave more bandwidth to "
-        "clients.",
+    snapshot_bytes_per_second: int = field(
+        default=256 * MIB,
+        metadata=_size(
+            0,
+            1 * TIB,
+            description="The rate limit for sending one snapshot; 0 means no limit. At the default, two snapshots take "
+            "less than half of 10 Gbit/s. Lower it on a slower network or disk to leave more bandwidth to "
+            "clients.",
+        ),
     )
+
+    @property
+    def tick_ns(self) -> int:
+        return self.tick_ms * 1_000_000
+
+    @property
+    def election_timeout_ns(self) -> int:
+        return self.election_timeout_ticks * self.tick_ns
 
 
 @dataclass(frozen=True, slots=True)
 class LimitsSection:
     """The settings that limit requests and the node's load. A request beyond a limit gets an error that names it."""
 
-    key_bytes_max: int = _size(
-        KEY_BYTES_CEILING,
-        1,
-        KEY_BYTES_CEILING,
-        description="The maximum length of a key that is written. A longer key can still be read and deleted.",
+    key_bytes_max: int = field(
+        default=KEY_BYTES_CEILING,
+        metadata=_size(
+            1,
+            KEY_BYTES_CEILING,
+            description="The maximum length of a key that is written. A longer key can still be read and deleted.",
+        ),
     )
-    value_bytes_max: int = _size(
-        1 * MIB,
-        1,
-        VALUE_BYTES_CEILING,
-        description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request). Unless you set "
-        "them, transaction_bytes_max, scan_bytes_max, batch_bytes_max and frame_bytes_max rise as far as it needs.",
+    value_bytes_max: int = field(
+        default=1 * MIB,
+        metadata=_size(
+            1,
+            VALUE_BYTES_CEILING,
+            description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request). Unless you set "
+            "them, transaction_bytes_max, scan_bytes_max, batch_bytes_max and frame_bytes_max rise as far as it needs.",
+        ),
     )
-    batch_operations_max: int = _count(
-        1_000,
-        1,
-        100_000,
-        description="The maximum number of operations in one batch. At a measured 7.5 us each, the default is about "
-        "10 ms of work for one shard.",
+    batch_operations_max: int = field(
+        default=1_000,
+        metadata=_count(
+            1,
+            100_000,
+            description="The maximum number of operations in one batch. At a measured 7.5 us each, the default is about "
+            "10 ms of work for one shard.",
+        ),
     )
-    batch_bytes_max: int = _size(
-        4 * MIB,
-        4 * KIB,
-        32 * MIB,
-        description="The maximum size of one request, be it a single put, a batch or a transaction. The default is "
-        "gRPC's for received messages.",
+    batch_bytes_max: int = field(
+        default=4 * MIB,
+        metadata=_size(
+            4 * KIB,
+            32 * MIB,
+            description="The maximum size of one request, be it a single put, a batch or a transaction. The default is "
+            "gRPC's for received messages.",
+        ),
     )
-    batch_reply_bytes_max: int = _size(
-        32 * MIB,
-        1 * MIB,
-        1 * GIB,
-        description="The maximum bytes of values in the response to one batch or transaction, which bounds the memory "
-        "that one caller can take. Reads beyond it are refused and can be repeated. A write beyond it is "
-        "applied, but its result is reported as unknown.",
+    batch_reply_bytes_max: int = field(
+        default=32 * MIB,
+        metadata=_size(
+            1 * MIB,
+            1 * GIB,
+            description="The maximum bytes of values in the response to one batch or transaction, which bounds the memory "
+            "that one caller can take. Reads beyond it are refused and can be repeated. A write beyond it is "
+            "applied, but its result is reported as unknown.",
+        ),
     )
-    transaction_operations_max: int = _count(
-        128,
-        1,
-        TRANSACTION_OPERATIONS_CEILING,
-        description="The maximum number of operations in each branch of a transaction, and of its conditions (etcd: "
-        "128).",
+    transaction_operations_max: int = field(
+        default=128,
+        metadata=_count(
+            1,
+            TRANSACTION_OPERATIONS_CEILING,
+            description="The maximum number of operations in each branch of a transaction, and of its conditions (etcd: "
+            "128).",
+        ),
     )
-    transaction_bytes_max: int = _size(
-        4 * MIB,
-        4 * KIB,
-        TRANSACTION_BYTES_CEILING,
-        description="The maximum bytes of keys and values in one transaction, counting both branches and the "
-        "conditions.",
+    transaction_bytes_max: int = field(
+        default=4 * MIB,
+        metadata=_size(
+            4 * KIB,
+            TRANSACTION_BYTES_CEILING,
+            description="The maximum bytes of keys and values in one transaction, counting both branches and the "
+            "conditions.",
+        ),
     )
-    scan_entries_max: int = _count(
-        4_096,
-        1,
-        1 << 20,
-        description="The maximum number of records in one page of a scan. At about 1.2 us each, a page blocks the "
-        "event loop for 5 ms.",
+    scan_entries_max: int = field(
+        default=4_096,
+        metadata=_count(
+            1,
+            1 << 20,
+            description="The maximum number of records in one page of a scan. At about 1.2 us each, a page blocks the "
+            "event loop for 5 ms.",
+        ),
     )
-    scan_bytes_max: int = _size(
-        4 * MIB,
-        4 * KIB,
-        64 * MIB,
-        description="The maximum bytes of keys and values in one page of a scan. A page has at least one record.",
+    scan_bytes_max: int = field(
+        default=4 * MIB,
+        metadata=_size(
+            4 * KIB,
+            64 * MIB,
+            description="The maximum bytes of keys and values in one page of a scan. A page has at least one record.",
+        ),
     )
-    collection_page_bytes: int = _size(
-        900,
-        64,
-        16 * KIB,
-        description="The size at which a page of a Redis hash, set, list, sorted set or stream is split. Larger pages make "
-        "reading a whole collection faster, and changing one element slower. Stored pages of any size stay valid.",
+    collection_page_bytes: int = field(
+        default=900,
+        metadata=_size(
+            64,
+            16 * KIB,
+            description="The size at which a page of a Redis hash, set, list, sorted set or stream is split. Larger pages make "
+            "reading a whole collection faster, and changing one element slower. Stored pages of any size stay valid.",
+        ),
     )
-    frame_bytes_max: int = _size(
-        8 * MIB,
-        128 * KIB,
-        128 * MIB,
-        description="The maximum size of one frame between nodes. It must hold a full append message, a request of "
-        "batch_bytes_max, and headers.",
+    frame_bytes_max: int = field(
+        default=8 * MIB,
+        metadata=_size(
+            128 * KIB,
+            128 * MIB,
+            description="The maximum size of one frame between nodes. It must hold a full append message, a request of "
+            "batch_bytes_max, and headers.",
+        ),
     )
-    in_flight_requests_max: int = _count(
-        20_000,
-        1,
-        1_000_000,
-        description="The maximum number of operations in flight: about 80 connections with 256 each. The plain puts "
-        "of a batch count as one for each shard. The same limit applies to the calls and open streams of "
-        "all client ports together.",
+    in_flight_requests_max: int = field(
+        default=20_000,
+        metadata=_count(
+            1,
+            1_000_000,
+            description="The maximum number of operations in flight: about 80 connections with 256 each. The plain puts "
+            "of a batch count as one for each shard. The same limit applies to the calls and open streams of "
+            "all client ports together.",
+        ),
     )
-    in_flight_bytes_max: int = _size(
-        256 * MIB,
-        1 * MIB,
-        64 * GIB,
-        description="The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit "
-        "applies to the partial requests and unsent responses of all connections together; beyond it, the "
-        "connection that buffers most is closed.",
+    in_flight_bytes_max: int = field(
+        default=256 * MIB,
+        metadata=_size(
+            1 * MIB,
+            64 * GIB,
+            description="The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit "
+            "applies to the partial requests and unsent responses of all connections together; beyond it, the "
+            "connection that buffers most is closed.",
+        ),
     )
-    memory_bytes_max: int = _size(
-        0,
-        0,
-        16 * TIB,
-        description="The node's memory limit without the page cache; at least 256 MiB. The limit of its cgroup and "
-        "the size of the machine apply too, and 0 means only those. Below 4 GiB the default sizes of "
-        "buffers shrink to fit. Near the limit the node refuses writes and transfers its leaderships. "
-        "With node.processes the limit is divided among the nodes.",
+    memory_bytes_max: int = field(
+        default=0,
+        metadata=_size(
+            0,
+            16 * TIB,
+            description="The node's memory limit without the page cache; at least 256 MiB. The limit of its cgroup and "
+            "the size of the machine apply too, and 0 means only those. Below 4 GiB the default sizes of "
+            "buffers shrink to fit. Near the limit the node refuses writes and transfers its leaderships. "
+            "With node.processes the limit is divided among the nodes.",
+        ),
     )
-    leader_timeout_ms: int = _duration_ms(
-        5_000,
-        10,
-        600_000,
-        description="How long a request waits for its shard to have a leader, unless its own deadline is earlier. The "
-        "default is enough for two elections.",
+    leader_timeout_ms: int = field(
+        default=5_000,
+        metadata=_duration_ms(
+            10,
+            600_000,
+            description="How long a request waits for its shard to have a leader, unless its own deadline is earlier. The "
+            "default is enough for two elections.",
+        ),
     )
-    connections_max: int = _count(
-        10_000,
-        1,
-        1_000_000,
-        description="The maximum number of client connections on all ports together (Redis: 10,000). Clients get at "
-        "least half of the process's file descriptors (LimitNOFILE); the rest is for the log, the states, "
-        "probes and other nodes.",
+    connections_max: int = field(
+        default=10_000,
+        metadata=_count(
+            1,
+            1_000_000,
+            description="The maximum number of client connections on all ports together (Redis: 10,000). Clients get at "
+            "least half of the process's file descriptors (LimitNOFILE); the rest is for the log, the states, "
+            "probes and other nodes.",
+        ),
     )
-    sessions_max: int = _count(
-        10_000,
-        1,
-        1 << 24,
-        description="The maximum number of client sessions in one shard, of about 1 KiB each. Beyond it, idle "
-        "sessions are closed. This and the other session limits are stored in a shard when it is created, "
-        "so a change applies only to later shards.",
+    sessions_max: int = field(
+        default=10_000,
+        metadata=_count(
+            1,
+            1 << 24,
+            description="The maximum number of client sessions in one shard, of about 1 KiB each. Beyond it, idle "
+            "sessions are closed. This and the other session limits are stored in a shard when it is created, "
+            "so a change applies only to later shards.",
+        ),
     )
-    session_window: int = _count(
-        1_024,
-        1,
-        65_536,
-        description="How many sequence numbers a session may have in flight, counted from its first unacknowledged "
-        "one.",
+    session_window: int = field(
+        default=1_024,
+        metadata=_count(
+            1,
+            65_536,
+            description="How many sequence numbers a session may have in flight, counted from its first unacknowledged "
+            "one.",
+        ),
     )
-    session_reply_bytes_max: int = _size(
-        1 * MIB,
-        1,
-        SESSION_REPLY_BYTES_CEILING,
-        description="The maximum bytes of responses that a shard saves for the retries of one session. Beyond it, the "
-        "session's new commands are refused.",
+    session_reply_bytes_max: int = field(
+        default=1 * MIB,
+        metadata=_size(
+            1,
+            SESSION_REPLY_BYTES_CEILING,
+            description="The maximum bytes of responses that a shard saves for the retries of one session. Beyond it, the "
+            "session's new commands are refused.",
+        ),
     )
-    session_reply_bytes_total_max: int = _size(
-        32 * MIB,
-        1,
-        4 * GIB,
-        description="The maximum bytes of responses that a shard saves for all sessions. Beyond it, the sessions with "
-        "the most bytes are closed first.",
+    session_reply_bytes_total_max: int = field(
+        default=32 * MIB,
+        metadata=_size(
+            1,
+            4 * GIB,
+            description="The maximum bytes of responses that a shard saves for all sessions. Beyond it, the sessions with "
+            "the most bytes are closed first.",
+        ),
     )
+
+    @property
+    def leader_timeout_ns(self) -> int:
+        return self.leader_timeout_ms * 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class GrpcSection:
     """The settings of the gRPC server on the client port."""
 
-    server: str = _choice(
-        "http2",
-        "http2",
-        "grpcio",
-        description="Which implementation serves gRPC: `http2` is built in, and `grpcio` is gRPC's own library, which takes 30 to 40 "
-        "times as much CPU time per call.",
+    server: str = field(
+        default="http2",
+        metadata=_choice(
+            "http2",
+            "grpcio",
+            description="Which implementation serves gRPC: `http2` is built in, and `grpcio` is gRPC's own library, which takes 30 to 40 "
+            "times as much CPU time per call.",
+        ),
     )
-    connection_age_max_ms: int = _duration_ms(
-        0,
-        0,
-        7 * 24 * 3_600_000,
-        description="A client connection of this age is closed gracefully, so that clients spread over the nodes again. 0 means never. "
-        "The `grpcio` server ignores it.",
+    connection_age_max_ms: int = field(
+        default=0,
+        metadata=_duration_ms(
+            0,
+            7 * 24 * 3_600_000,
+            description="A client connection of this age is closed gracefully, so that clients spread over the nodes again. 0 means never. "
+            "The `grpcio` server ignores it.",
+        ),
     )
 
 
@@ -733,107 +918,147 @@ class GrpcSection:
 class RedisSection:
     """The settings of the Redis protocol, on the ports `listen.redis` and `listen.redis_cluster`."""
 
-    deadline_ms: int = _duration_ms(
-        4_000,
-        100,
-        600_000,
-        description="How long a command is retried before it fails with TRYAGAIN (no effect) or UNCERTAIN. Keep it "
-        "above the time of an election, and below the clients' socket timeout: a client that times out "
-        "may send a write twice.",
+    deadline_ms: int = field(
+        default=4_000,
+        metadata=_duration_ms(
+            100,
+            600_000,
+            description="How long a command is retried before it fails with TRYAGAIN (no effect) or UNCERTAIN. Keep it "
+            "above the time of an election, and below the clients' socket timeout: a client that times out "
+            "may send a write twice.",
+        ),
     )
-    database_kind: str = _choice(
-        "pinned",
-        "pinned",
-        "sharded",
-        description="The kind of each database that this node creates. A `pinned` one lies in one shard, and is as "
-        "atomic as a single Redis. A `sharded` one is spread over all shards, and is atomic within each slot.",
+    database_kind: str = field(
+        default="pinned",
+        metadata=_choice(
+            "pinned",
+            "sharded",
+            description="The kind of each database that this node creates. A `pinned` one lies in one shard, and is as "
+            "atomic as a single Redis. A `sharded` one is spread over all shards, and is atomic within each slot.",
+        ),
     )
-    database_bytes_max: int = _size(
-        0,
-        0,
-        16 * TIB,
-        description="The size limit of each database that this node creates. Beyond it, keys are evicted by the policy "
-        "s3fifo. 0 means no limit and no eviction. CONFIG SET maxmemory changes an existing database.",
+    database_bytes_max: int = field(
+        default=0,
+        metadata=_size(
+            0,
+            16 * TIB,
+            description="The size limit of each database that this node creates. Beyond it, keys are evicted by the policy "
+            "s3fifo. 0 means no limit and no eviction. CONFIG SET maxmemory changes an existing database.",
+        ),
     )
-    keyspace_events: str = _text(
-        "AKE",
-        description="Redis' notify-keyspace-events. K and E select the keyspace and keyevent channels. $ selects set, "
-        "g del, x expired, e evicted, and A all four. Events cost nothing while nobody subscribes to "
-        "them.",
+    keyspace_events: str = field(
+        default="AKE",
+        metadata=_text(
+            description="Redis' notify-keyspace-events. K and E select the keyspace and keyevent channels. $ selects set, "
+            "g del, x expired, e evicted, and A all four. Events cost nothing while nobody subscribes to "
+            "them."
+        ),
     )
-    strict_multi: bool = _flag(
-        False,
-        description="Refuses a MULTI that cannot be atomic as a whole, such as one over several slots of a sharded "
-        "database. Otherwise it runs, and is atomic within each slot.",
+    strict_multi: bool = field(
+        default=False,
+        metadata=_flag(
+            description="Refuses a MULTI that cannot be atomic as a whole, such as one over several slots of a sharded "
+            "database. Otherwise it runs, and is atomic within each slot."
+        ),
     )
-    script_cpu_ms: int = _duration_ms(
-        1000,
-        20,
-        2000,
-        description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes about 25 us of "
-        "it. The other scripts of the same user, and the transactions of the same slot, wait while one runs.",
+    script_cpu_ms: int = field(
+        default=1000,
+        metadata=_duration_ms(
+            20,
+            2000,
+            description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes about 25 us of "
+            "it. The other scripts of the same user, and the transactions of the same slot, wait while one runs.",
+        ),
     )
-    script_memory_bytes: int = _size(
-        64 << 20,
-        16 << 20,
-        1 << 30,
-        description="The memory limit of the Lua interpreter, including uncollected garbage.",
+    script_memory_bytes: int = field(
+        default=64 << 20,
+        metadata=_size(
+            16 << 20, 1 << 30, description="The memory limit of the Lua interpreter, including uncollected garbage."
+        ),
     )
-    tracking_bytes_max: int = _size(
-        64 << 20,
-        1 << 20,
-        1 << 30,
-        description="The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key "
-        "takes about 800 bytes. Beyond the limit, the least recently read keys of the user who holds the most "
-        "memory are invalidated.",
+    tracking_bytes_max: int = field(
+        default=64 << 20,
+        metadata=_size(
+            1 << 20,
+            1 << 30,
+            description="The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key "
+            "takes about 800 bytes. Beyond the limit, the least recently read keys of the user who holds the most "
+            "memory are invalidated.",
+        ),
     )
-    slowlog_threshold_us: int = _duration_us(
-        100_000,
-        0,
-        600_000_000,
-        description="Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The "
-        "time includes waiting for other nodes and for disks, so the default is ten times that of Redis. "
-        "The console also lists the gRPC calls that take this long.",
+    slowlog_threshold_us: int = field(
+        default=100_000,
+        metadata=_duration_us(
+            0,
+            600_000_000,
+            description="Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The "
+            "time includes waiting for other nodes and for disks, so the default is ten times that of Redis. "
+            "The console also lists the gRPC calls that take this long.",
+        ),
     )
-    strict_order: bool = _flag(
-        False,
-        description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
-        "pipeline keeps its order in a pinned database, and within each slot of a sharded one.",
+    strict_order: bool = field(
+        default=False,
+        metadata=_flag(
+            description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
+            "pipeline keeps its order in a pinned database, and within each slot of a sharded one."
+        ),
     )
+    turn_us: int = field(
+        default=5_000,
+        metadata=_duration_us(
+            0,
+            100_000,
+            description="The time budget of each part of the Redis server in one turn, which is half of the turn's.",
+        ),
+    )
+
+    @property
+    def turn_ns(self) -> int:
+        return self.turn_us * 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class TelemetrySection:
     """The settings of metrics and traces."""
 
-    tracing: str = _choice(
-        "off",
-        "off",
-        "otlp",
-        "console",
-        description="Where the node sends trace spans. `otlp` needs the package's extra of the same name.",
+    tracing: str = field(
+        default="off",
+        metadata=_choice(
+            "off",
+            "otlp",
+            "console",
+            description="Where the node sends trace spans. `otlp` needs the package's extra of the same name.",
+        ),
     )
-    trace_sample_ratio: float = _ratio(
-        0.01,
-        description="The fraction of requests that are traced, among those whose caller made no sampling decision.",
+    trace_sample_ratio: float = field(
+        default=0.01,
+        metadata=_ratio(
+            description="The fraction of requests that are traced, among those whose caller made no sampling decision."
+        ),
     )
-    traced_requests_per_second_max: int = _count(
-        200,
-        1,
-        1_000_000,
-        description="The most requests of its clients that the node traces in a second, however many they have sampled. "
-        "Each span takes about 0.1 ms of CPU time; a read has one, and a write five.",
+    traced_requests_per_second_max: int = field(
+        default=200,
+        metadata=_count(
+            1,
+            1_000_000,
+            description="The most requests of its clients that the node traces in a second, however many they have sampled. "
+            "Each span takes about 0.1 ms of CPU time; a read has one, and a write five.",
+        ),
     )
-    otlp_endpoint: str = _text(
-        "",
-        description="The URL of the OpenTelemetry collector. Empty means OTEL_EXPORTER_OTLP_ENDPOINT, or else this host.",
+    otlp_endpoint: str = field(
+        default="",
+        metadata=_text(
+            description="The URL of the OpenTelemetry collector. Empty means OTEL_EXPORTER_OTLP_ENDPOINT, or else this host."
+        ),
     )
-    shard_metrics_max: int = _count(
-        256,
-        0,
-        100_000,
-        description="A node with more shards than this exports only sums, and no metrics per shard. Each shard has 12 "
-        "series.",
+    shard_metrics_max: int = field(
+        default=256,
+        metadata=_count(
+            0,
+            100_000,
+            description="A node with more shards than this exports only sums, and no metrics per shard. Each shard has 12 "
+            "series.",
+        ),
     )
 
 
@@ -841,34 +1066,42 @@ class TelemetrySection:
 class ConsoleSection:
     """The settings of the web console and its JSON API. With access control, both need the privilege `monitor`."""
 
-    enabled: bool = _flag(
-        True,
-        description="Whether this node serves the console. The consoles of other nodes show this node in any case.",
+    enabled: bool = field(
+        default=True,
+        metadata=_flag(
+            description="Whether this node serves the console. The consoles of other nodes show this node in any case."
+        ),
     )
-    hosts: str = _text(
-        "",
-        description="Further DNS names under which people open the console, separated by commas. IP addresses, "
-        "localhost, the host's name and the advertised names always work. Other names are refused, to "
-        "prevent DNS rebinding.",
+    hosts: str = field(
+        default="",
+        metadata=_text(
+            description="Further DNS names under which people open the console, separated by commas. IP addresses, "
+            "localhost, the host's name and the advertised names always work. Other names are refused, to "
+            "prevent DNS rebinding."
+        ),
     )
-    key_names: str = _choice(
-        "auto",
-        "auto",
-        "never",
-        "local",
-        "always",
-        description="Who may see the names of hot keys and slow requests' keys in this console. `local` means callers on this "
-        "machine, including SSH tunnels. With access control, a user never sees a key that it may not read, "
-        "and `auto` is `always`. Without it, `auto` is `never` if the client port has TLS, and otherwise `local`.",
+    key_names: str = field(
+        default="auto",
+        metadata=_choice(
+            "auto",
+            "never",
+            "local",
+            "always",
+            description="Who may see the names of hot keys and slow requests' keys in this console. `local` means callers on this "
+            "machine, including SSH tunnels. With access control, a user never sees a key that it may not read, "
+            "and `auto` is `always`. Without it, `auto` is `never` if the client port has TLS, and otherwise `local`.",
+        ),
     )
-    key_browser: str = _choice(
-        "users",
-        "users",
-        "local",
-        "off",
-        description="Who may search keys and see values in this console. `users` means signed-in users, each with its "
-        "own rights. `local` adds callers on this machine while access control is off. Both must also be allowed by "
-        "console.key_names.",
+    key_browser: str = field(
+        default="users",
+        metadata=_choice(
+            "users",
+            "local",
+            "off",
+            description="Who may search keys and see values in this console. `users` means signed-in users, each with its "
+            "own rights. `local` adds callers on this machine while access control is off. Both must also be allowed by "
+            "console.key_names.",
+        ),
     )
 
 
@@ -876,16 +1109,21 @@ class ConsoleSection:
 class LogSection:
     """The settings of the log messages that the node writes to standard error."""
 
-    level: str = _choice(
-        "info", "debug", "info", "warning", "error", description="The least severe level of events that are logged."
+    level: str = field(
+        default="info",
+        metadata=_choice(
+            "debug", "info", "warning", "error", description="The least severe level of events that are logged."
+        ),
     )
-    format: str = _choice(
-        "auto",
-        "auto",
-        "json",
-        "console",
-        description="The format of log lines. `auto` is `console` on a terminal, and otherwise `json` (one object per "
-        "line).",
+    format: str = field(
+        default="auto",
+        metadata=_choice(
+            "auto",
+            "json",
+            "console",
+            description="The format of log lines. `auto` is `console` on a terminal, and otherwise `json` (one object per "
+            "line).",
+        ),
     )
 
 

@@ -8,8 +8,8 @@ import json
 import textwrap
 from dataclasses import fields
 
-from raftcache.config.load import format_value, section_fields, section_names, section_type, setting_of
-from raftcache.config.settings import Config, Setting, SettingType
+from raftcache.config.load import format_value, section_fields, section_names
+from raftcache.config.settings import Config, Setting, SettingType, setting_of
 
 _WIDTH = 120
 
@@ -54,8 +54,7 @@ def sample() -> str:
     ]
     reference = Config()
     for section in fields(Config):
-        doc = section_type(section).__doc__ or ""
-        parts.append(f"\n{_comment(doc)}\n[{section.name}]\n")
+        parts.append(f"\n[{section.name}]\n")
         for key, item in section_fields(section.name).items():
             setting = setting_of(item)
             parts.append(f"\n{_comment(setting.description + _allowed_values(setting))}\n")
@@ -77,7 +76,7 @@ def _allowed_values(setting: Setting) -> str:
     if setting.kind is SettingType.RATIO:
         return f" {setting.lo:g} to {setting.hi:g}."
     if setting.hi:
-        return f" {format_value(setting, int(setting.lo))} to {format_value(setting, int(setting.hi))}."
+        return f" {format_value(setting, setting.lo)} to {format_value(setting, setting.hi)}."
     return ""
 
 

@@ -145,7 +145,7 @@ class Controller:
         if catalog is None:
             self._away_ms = {}
             return
-        passed_ms = self._env.settings.tick_ns // MS if catalog.raft.leader != NO_REPLICA else 0
+        passed_ms = self._env.settings.raft.tick_ns // MS if catalog.raft.leader != NO_REPLICA else 0
         self._away_ms = {
             node: self._away_ms.get(node, 0) + passed_ms
             for node in self._registry.metadata.nodes

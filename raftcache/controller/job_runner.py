@@ -223,9 +223,7 @@ class JobRunner:
         settings = self._env.settings
         if node not in self._away_since_ns:
             self._env.rpc.call(node, COUNT_LED_SHARDS, job_id, partial(self._on_counted, job_id, node))
-        elif (
-            now_ns - self._away_since_ns[node] >= SILENT_ELECTIONS * settings.election_timeout_ticks * settings.tick_ns
-        ):
+        elif now_ns - self._away_since_ns[node] >= SILENT_ELECTIONS * settings.raft.election_timeout_ns:
             self._leading[job_id, node] = 0
 
     def _on_counted(self, job_id: int, node: NodeId, count: int | RaftCacheError | None) -> None:

@@ -213,7 +213,7 @@ class QuotaAllocator:
         """
         self._sent[shard] = max(allocation.stamp[1], self._sent.get(shard, 0))
         self._in_flight.add(shard)
-        deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.leader_timeout_ns
+        deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.limits.leader_timeout_ns
         request = Request(None, SetNamespaces(allocation), SHARD_WIDE, deadline_ns, shard=shard)
         self._submit([request], CallbackSink(lambda _: self._in_flight.discard(shard)))
 

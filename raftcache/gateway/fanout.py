@@ -122,7 +122,7 @@ class Fanout:
 
     def _buffer_pages(self, replies: list[Reply]) -> None:
         """Counts the memory of pages that must wait for those of other shards, or drops them beyond the node's limit."""
-        in_flight, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
+        in_flight, bytes_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
         size = sum([_page_bytes(each) for each in replies])
         # A call that is alone passes even above the limit, or it could never end.
         others = in_flight.bytes - self._buffered_bytes

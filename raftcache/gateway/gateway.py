@@ -11,6 +11,7 @@ from raftcache.auth.permissions import PrefixSet
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     BatchTooLarge,
     DeadlineExpired,
@@ -25,7 +26,6 @@ from raftcache.errors import (
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
     DEFAULT_NAMESPACE,
     Failure,
@@ -53,18 +53,8 @@ read.
 
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
-    """The limits and default deadlines that the gateway applies to client requests. The limits of a single operation,
-    such as the size of a key, are in `KvLimits`.
-    """
+    """The deadlines and the limits of pipelines that the gateway applies beside the section `[limits]`."""
 
-    batch_operations_max: int = 1_000
-    """The maximum number of operations in one batch (`limits.batch_operations_max`)."""
-    batch_bytes_max: int = 4 << 20
-    """The maximum size of any one gRPC request, in bytes (`limits.batch_bytes_max`)."""
-    batch_reply_bytes_max: int = 32 << 20
-    """The maximum bytes of values in the response to one batch, or in one Redis reply
-    (`limits.batch_reply_bytes_max`).
-    """
     pinned_by_default: tuple[str, ...] = ()
     """The names of the namespaces that are created pinned unless the request says otherwise (`redis.database_kind`)."""
     deadline_default_ms: int = 10_000
@@ -82,10 +72,6 @@ class GatewaySettings:
     pipeline_operations_max: int = 4_000
     """The maximum number of operations of one pipeline stream that have no response yet. The default is four full
     batches: one each in the network, the log, apply and the response.
-    """
-    in_flight_bytes_max: int = 256 << 20
-    """The maximum bytes that the unfinished batches, scans and Redis commands of all clients may hold
-    (`limits.in_flight_bytes_max`). Beyond it, reads are refused as `Overloaded`.
     """
     pipeline_bytes_max: int = 16 << 20
     """The maximum request bytes of one pipeline stream that have no response yet; the default is four full batches. The
@@ -120,7 +106,7 @@ class Gateway:
     """Takes requests and routes each to the leader of its shard."""
     routes: Routes
     clock: Clock
-    kv_limits: KvLimits
+    limits: LimitsSection
     settings: GatewaySettings
     authorizer: Authorizer = field(default_factory=standalone_authorizer)
     """The `Authorizer` that signs clients in and checks their rights. The default allows everything."""
@@ -175,7 +161,7 @@ class Gateway:
         Raises: `InvalidRequest`, `Unauthenticated`, `PermissionDenied`.
         """
         operation, stamp, consistency = decoded
-        slot = operation.check(self.kv_limits)
+        slot = operation.check(self.limits)
         self.admit(peer, method, operation, stamp)
         return Request(
             None,
@@ -273,7 +259,7 @@ class Gateway:
 
     def check_request_size(self, method: str, message: bytes) -> None:
         """Raises `InvalidRequest` if the serialized request `message` is larger than `limits.batch_bytes_max`."""
-        if len(message) > self.settings.batch_bytes_max:
+        if len(message) > self.limits.batch_bytes_max:
             raise self.too_large_error(method, len(message))
 
     def too_large_error(self, method: str, size: int) -> InvalidRequest:
@@ -283,19 +269,19 @@ class Gateway:
         otherwise that of a batch.
         """
         error: type[InvalidRequest] = BatchTooLarge
-        setting, bytes_max = "batch_bytes_max", self.settings.batch_bytes_max
+        setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max
         advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"
         takes = _request_field_names(method)
         if "value" in takes:
             error = ValueTooLarge
             setting, bytes_max, advice = (
                 "value_bytes_max",
-                self.kv_limits.value_bytes_max,
+                self.limits.value_bytes_max,
                 "split or compress the value",
             )
         elif "key" in takes:
             error = KeyTooLong
-            setting, bytes_max, advice = "key_bytes_max", self.kv_limits.key_bytes_max, "use a shorter key"
+            setting, bytes_max, advice = "key_bytes_max", self.limits.key_bytes_max, "use a shorter key"
         return error(
             f"the request has {size} bytes or more; limits.{setting} allows {bytes_max}: {advice}",
             metadata={"setting": f"limits.{setting}", "limit": str(bytes_max), "actual": str(size)},
@@ -303,7 +289,7 @@ class Gateway:
 
     def check_batch_size(self, count: int) -> None:
         """Raises `BatchTooLarge` if a batch of `count` operations exceeds `limits.batch_operations_max`."""
-        operations_max = self.settings.batch_operations_max
+        operations_max = self.limits.batch_operations_max
         if count > operations_max:
             raise BatchTooLarge(
                 f"the batch has {count} operations; limits.batch_operations_max allows {operations_max}: split it",

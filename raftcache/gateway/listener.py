@@ -17,10 +17,10 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
+from raftcache.config.settings import Config
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.fair_queue import FairQueue
 from raftcache.gateway.traffic import SlowCalls
@@ -104,43 +104,22 @@ class OnCallEnded(Protocol):
         """
 
 
-@dataclass(frozen=True, slots=True)
-class ClientLimits:
-    """The limits on the clients of a node. They apply to all client ports together."""
-
-    in_flight_max: int = 20_000
-    """The maximum number of calls in flight and open streams (`limits.in_flight_requests_max`)."""
-    connections_max: int = 10_000
-    """The maximum number of client connections (`limits.connections_max`)."""
-    descriptors_max: int = 1 << 30
-    """A connection is refused if its file descriptor has this number or a higher one. The kernel assigns the lowest
-    free number, so some descriptors always remain for the node's own files, however many those are.
-    """
-    held_bytes_max: int = 256 << 20
-    """The maximum bytes of buffered requests and unsent responses in all connections (`limits.in_flight_bytes_max`)."""
-    connection_age_max_ms: int = 0
-    """The age at which a connection is closed gracefully, so that clients spread over the nodes again. 0 means
-    never.
-    """
-    slow_call_us: int = 100_000
-    """The duration from which a gRPC call is remembered as slow (`redis.slowlog_threshold_us`)."""
-
-
 class ClientLimiter:
-    """Counts the connections, calls in flight and buffered bytes of all clients of a node, and enforces `ClientLimits`
-    on them.
+    """Counts the connections, calls in flight and buffered bytes of all clients of a node, and enforces their
+    limits, which apply to all client ports together.
 
     The gRPC and Redis servers share one. It also holds their clock and their callbacks for metrics and logging.
     """
 
     def __init__(
         self,
-        limits: ClientLimits,
+        config: Config,
         clock: Clock,
         *,
         on_ended: OnCallEnded,
         on_refused: OnRefused,
         on_bug: Callable[[Exception], None],
+        descriptors_max: int = 1 << 30,
     ) -> None:
         """Creates a limiter without connections.
 
@@ -149,12 +128,17 @@ class ClientLimiter:
         `on_refused` is called when a connection is refused or evicted. `on_bug(error)` is called when a handler raised,
         which handlers must not do.
         """
-        self.limits = limits
+        self.limits = config.limits
+        self.grpc = config.grpc
+        self.descriptors_max = descriptors_max
+        """A connection is refused if its file descriptor has this number or a higher one. The kernel assigns the lowest
+        free number, so some descriptors always remain for the node's own files, however many those are.
+        """
         self.clock = clock
         self.on_ended = on_ended
         self.on_refused = on_refused
         self.on_bug = on_bug
-        self.slow_calls = SlowCalls(clock, limits.slow_call_us * 1000)
+        self.slow_calls = SlowCalls(clock, config.redis.slowlog_threshold_us * 1000)
         self.in_flight = 0
         """The number of calls and streams that have not ended. The protocol servers update it."""
         self.blocked = 0
@@ -178,8 +162,8 @@ class ClientLimiter:
         return sum(len(port.connections) for port in self.listeners)
 
     def overloaded_error(self) -> Overloaded:
-        """Returns the error for a call or stream that is refused because `ClientLimits.in_flight_max` are in flight."""
-        limit = self.limits.in_flight_max
+        """Returns the error for a call or stream that is refused because too many are in flight."""
+        limit = self.limits.in_flight_requests_max
         return Overloaded(
             f"this node has {self.in_flight} calls in flight; limits.in_flight_requests_max is {limit}: retry later",
             metadata={"setting": "limits.in_flight_requests_max", "limit": str(limit)},
@@ -192,9 +176,9 @@ class ClientLimiter:
         The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all
         others.
         """
-        if self.in_flight >= self.limits.in_flight_max:
+        if self.in_flight >= self.limits.in_flight_requests_max:
             return self.overloaded_error()
-        limit = self.limits.held_bytes_max
+        limit = self.limits.in_flight_bytes_max
         allowed = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
         if self.request_bytes + size > allowed and self.request_bytes > limit // 8:
             return Overloaded(
@@ -210,7 +194,7 @@ class ClientLimiter:
         limit, the largest connections are evicted in the next event-loop iteration.
         """
         self.held_bytes += difference
-        if self.held_bytes > self.limits.held_bytes_max and not self._evicting:
+        if self.held_bytes > self.limits.in_flight_bytes_max and not self._evicting:
             self._evicting = True
             # Evict later, because the calling connection is in the middle of an update.
             asyncio.get_running_loop().call_soon(self._evict)
@@ -226,8 +210,8 @@ class ClientLimiter:
         go first.
         """
         self._evicting = False
-        self._evict_anonymous(self.held_bytes - self.limits.held_bytes_max)
-        while self.held_bytes > self.limits.held_bytes_max:
+        self._evict_anonymous(self.held_bytes - self.limits.in_flight_bytes_max)
+        while self.held_bytes > self.limits.in_flight_bytes_max:
             candidates = [each for port in self.listeners for each in port.connections]
             largest = max(candidates, key=lambda each: each.held_bytes)
             assert largest.held_bytes, f"no connection holds the {self.held_bytes} bytes that are counted"
@@ -238,7 +222,7 @@ class ClientLimiter:
         """Closes connections that have not signed in, until together they buffer at most an eighth of `held_bytes_max`.
         That keeps them from slowing down other clients, whose pipelines are throttled at a quarter of it.
         """
-        self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.held_bytes_max // 8)
+        self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.in_flight_bytes_max // 8)
 
     def _evict_anonymous(self, excess: int) -> None:
         """Closes connections that have not signed in until `excess` bytes are free: each time the largest of the host
@@ -267,7 +251,7 @@ class ClientLimiter:
         limits = self.limits
         for count, limit, setting in (
             (self.count_connections(), limits.connections_max, "limits.connections_max"),
-            (descriptor, limits.descriptors_max, "open files for clients; LimitNOFILE"),
+            (descriptor, self.descriptors_max, "open files for clients; LimitNOFILE"),
         ):
             if count >= limit + REFUSED_CONNECTIONS_MAX or (count >= limit and not self._close_oldest_anonymous()):
                 error = Unavailable(
@@ -354,7 +338,7 @@ class ClientListener:
         """Returns a TLS server that takes over the sockets of the asyncio server `bound`, which must not have started
         serving.
         """
-        descriptors_max = self.limiter.limits.descriptors_max
+        descriptors_max = self.limiter.descriptors_max
         return TlsServer(
             take_over_sockets(bound, BACKLOG),
             self._make_connection,
@@ -405,7 +389,7 @@ class ClientListener:
         self._timer = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_SECONDS, self._on_timer)
         self.limiter.evict_anonymous()
         now_ns = self.limiter.clock.monotonic_ns()
-        age_ns = self.limiter.limits.connection_age_max_ms * NS_PER_MS
+        age_ns = self.limiter.grpc.connection_age_max_ms * NS_PER_MS
         for connection, number in list(self.connections.items()):
             connection.check_timeouts(now_ns)
             if age_ns and now_ns - connection.opened_ns > age_ns * (

@@ -44,6 +44,7 @@ import random as random_module
 from dataclasses import dataclass
 from typing import assert_never
 
+from raftcache.config.settings import RaftSection
 from raftcache.errors import Corruption, NotLeader, Overloaded, PreconditionFailed, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import (
@@ -98,27 +99,14 @@ more than this, because the leader cannot know the settings with which a voter r
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """The settings of one Raft replica. Times are in ticks and sizes in payload bytes, unless a name says otherwise."""
+    """The id and the settings of one Raft replica."""
 
     replica: ReplicaId
-    election_timeout_ticks: int = 10
-    """The election timeout T. A follower campaigns after T to 2T-1 ticks without a leader's message (later, if
-    `vote_embargo_ns` is longer than T). A leader steps down after T ticks without a quorum.
+    settings: RaftSection
+    """The timing and the limits; sizes count payload bytes. With an election timeout of T ticks, a follower campaigns
+    after T to 2T-1 ticks without a leader's message (later, if `vote_embargo_ns` is longer than T), and a leader steps
+    down after T ticks without a quorum.
     """
-    heartbeat_ticks: int = 1
-    tick_ns: int = 100_000_000
-    """The nominal duration of one tick, in nanoseconds."""
-    append_bytes_max: int = 1 << 20
-    """The maximum payload of one append message. A single larger entry is still sent."""
-    inflight_messages_max: int = 256
-    """The maximum number of unacknowledged append messages with entries, per follower."""
-    inflight_bytes_max: int = 8 << 20
-    uncommitted_bytes_max: int = 64 << 20
-    """The leader refuses proposals that would take its uncommitted entries beyond this size. An empty proposal always
-    passes, and so does any proposal while nothing is uncommitted.
-    """
-    committed_bytes_max_per_ready: int = 4 << 20
-    """The maximum payload of the entries to apply in one `Ready`, so that a long catch-up cannot delay heartbeats."""
     pre_vote: bool = True
     check_quorum: bool = True
     push_commits: bool = True
@@ -127,42 +115,37 @@ class RaftConfig:
     by one heartbeat. The first commit of a term is announced at once in either case, because it ends the probing of the
     followers' logs.
     """
-    reads_pending_max: int = 65536
-    """The maximum number of linearizable reads that may wait for their read index at this replica."""
 
     @property
     def vote_embargo_ns(self) -> int:
         """The time in nanoseconds for which a voter refuses to vote after it has heard from a leader (thesis
         §4.2.3).
         """
-        return max(self.election_timeout_ticks * self.tick_ns, VOTE_EMBARGO_NS_MIN)
+        return max(self.settings.election_timeout_ns, VOTE_EMBARGO_NS_MIN)
 
     @property
     def lease_ns(self) -> int:
         """The duration of a leader's lease in nanoseconds: the shorter of its election timeout and the minimum time for
         which voters refuse to vote after a heartbeat, less the allowed clock drift.
         """
-        return (
-            min(self.election_timeout_ticks * self.tick_ns, VOTE_EMBARGO_NS_MIN)
-            * (100 - CLOCK_DRIFT_PERCENT_MAX)
-            // 100
-        )
+        return min(self.settings.election_timeout_ns, VOTE_EMBARGO_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
 
     def __post_init__(self) -> None:
         """Asserts that the replica id and all limits are positive, and that heartbeats are more frequent than the
         election timeout.
         """
+        settings = self.settings
         assert self.replica > 0, self.replica
-        assert 0 < self.heartbeat_ticks < self.election_timeout_ticks, (
-            f"heartbeat {self.heartbeat_ticks} must be below the election timeout {self.election_timeout_ticks}"
+        assert 0 < settings.heartbeat_ticks < settings.election_timeout_ticks, (
+            f"heartbeat {settings.heartbeat_ticks} must be below the election timeout {settings.election_timeout_ticks}"
         )
-        assert self.tick_ns > 0, self.tick_ns
-        assert self.append_bytes_max > 0, self.append_bytes_max
-        assert self.inflight_messages_max > 0, self.inflight_messages_max
-        assert self.inflight_bytes_max > 0, self.inflight_bytes_max
-        assert self.uncommitted_bytes_max > 0, self.uncommitted_bytes_max
-        assert self.committed_bytes_max_per_ready > 0, self.committed_bytes_max_per_ready
-        assert self.reads_pending_max > 0, self.reads_pending_max
+        assert settings.tick_ns > 0, settings.tick_ns
+        assert settings.append_bytes_max > 0, settings.append_bytes_max
+        assert settings.inflight_messages_max > 0, settings.inflight_messages_max
+        assert settings.inflight_bytes_max > 0, settings.inflight_bytes_max
+        assert settings.uncommitted_bytes_max > 0, settings.uncommitted_bytes_max
+        assert settings.committed_bytes_max_per_ready > 0, settings.committed_bytes_max_per_ready
+        assert settings.reads_pending_max > 0, settings.reads_pending_max
 
 
 @dataclass(frozen=True, slots=True)
@@ -544,9 +527,13 @@ class Raft:
         self._check_may_propose()
         size = len(data)
         # An empty proposal costs nothing, and one into an empty tail must pass however large, or it never could.
-        if size and self._uncommitted_bytes and self._uncommitted_bytes + size > self.config.uncommitted_bytes_max:
+        if (
+            size
+            and self._uncommitted_bytes
+            and self._uncommitted_bytes + size > self.config.settings.uncommitted_bytes_max
+        ):
             raise Overloaded(
-                f"{self._uncommitted_bytes} uncommitted bytes; the limit is {self.config.uncommitted_bytes_max}",
+                f"{self._uncommitted_bytes} uncommitted bytes; the limit is {self.config.settings.uncommitted_bytes_max}",
                 metadata={"limit": "uncommitted_bytes_max"},
             )
         return self._append_own(EntryKind.COMMANDS, data)
@@ -599,9 +586,9 @@ class Raft:
             raise Unavailable(f"replica {self.id} waits for a snapshot")
         if self.leader == NO_REPLICA:
             raise Unavailable(f"replica {self.id} knows no leader in term {self.term}")
-        if len(self._reads) + len(self._forwarded) >= self.config.reads_pending_max:
+        if len(self._reads) + len(self._forwarded) >= self.config.settings.reads_pending_max:
             raise Overloaded(
-                f"{self.config.reads_pending_max} reads are pending", metadata={"limit": "reads_pending_max"}
+                f"{self.config.settings.reads_pending_max} reads are pending", metadata={"limit": "reads_pending_max"}
             )
         if self.role is not RaftRole.LEADER:
             self._forwarded.add(context)
@@ -803,7 +790,7 @@ class Raft:
         majority has one election timeout to respond.
         """
         self._now_ns = now_ns
-        self._heartbeat_elapsed, self._election_elapsed = self.config.heartbeat_ticks, 0
+        self._heartbeat_elapsed, self._election_elapsed = self.config.settings.heartbeat_ticks, 0
         for progress in self.progress.values():
             progress.silent, progress.recent_active = not progress.responsive, False
 
@@ -862,7 +849,7 @@ class Raft:
             entries=entries,
             snapshot=snapshot,
             snapshot_keeps_log=keeps_log,
-            committed=self.log.take_committed(self.config.committed_bytes_max_per_ready) if apply else [],
+            committed=self.log.take_committed(self.config.settings.committed_bytes_max_per_ready) if apply else [],
             messages=output.messages,
             messages_after_persist=output.messages_after_persist,
             read_states=output.read_states,
@@ -989,8 +976,10 @@ class Raft:
         # Raft §5.2: randomised, so that split votes are rare and resolved soon. It counts from the end of the vote
         # embargo: all timeouts that ran out earlier would start their campaigns together.
         config = self.config
-        earliest = -(-config.vote_embargo_ns // config.tick_ns)
-        self.randomized_timeout_ticks = self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)
+        earliest = -(-config.vote_embargo_ns // config.settings.tick_ns)
+        self.randomized_timeout_ticks = self._random.randint(
+            earliest, earliest + config.settings.election_timeout_ticks - 1
+        )
 
     def _become_follower(self, term: Term, leader: ReplicaId) -> None:
         """Makes this replica a follower of `leader` (0 if unknown) in `term`. It resets the timers, and drops pending
@@ -1047,7 +1036,7 @@ class Raft:
         if self._forwarded:
             # The request or its response may be lost. Drop the reads after an election timeout; the caller retries
             # them.
-            sent_before = self._ticks - self.config.election_timeout_ticks
+            sent_before = self._ticks - self.config.settings.election_timeout_ticks
             self._output.reads_dropped.extend(self._forwarded.expire(sent_before=sent_before))
         if self.log.state_lost:
             self._maybe_request_snapshot()
@@ -1142,10 +1131,10 @@ class Raft:
         self._election_elapsed += 1
         if self.lead_transferee != NO_REPLICA:
             self._transfer_elapsed += 1
-            if self._transfer_elapsed >= self.config.election_timeout_ticks:
+            if self._transfer_elapsed >= self.config.settings.election_timeout_ticks:
                 # Thesis §3.10: after about an election timeout the leader resumes.
                 self._abort_transfer()
-        if self._election_elapsed >= self.config.election_timeout_ticks:
+        if self._election_elapsed >= self.config.settings.election_timeout_ticks:
             self._election_elapsed = 0
             for progress in self.progress.values():
                 progress.age_snapshot_request()
@@ -1154,7 +1143,7 @@ class Raft:
                 # Thesis §6.2: a leader that cannot reach a majority steps down, so that clients look for another.
                 self._become_follower(self.term, NO_REPLICA)
                 return
-        if self._heartbeat_elapsed >= self.config.heartbeat_ticks:
+        if self._heartbeat_elapsed >= self.config.settings.heartbeat_ticks:
             self._heartbeat_elapsed = 0
             self._reads.next_position(self._now_ns)
             self._broadcast_heartbeat(voters_only=False)
@@ -1289,7 +1278,9 @@ class Raft:
         for member in members_of(self.configuration):
             progress = old.get(member)
             if progress is None:
-                inflights = Inflights(messages_max=config.inflight_messages_max, bytes_max=config.inflight_bytes_max)
+                inflights = Inflights(
+                    messages_max=config.settings.inflight_messages_max, bytes_max=config.settings.inflight_bytes_max
+                )
                 progress = Progress(match=Index(0), next_=next_, inflights=inflights)
                 if member == self.id:
                     progress.maybe_update(self.log.durable)
@@ -1337,7 +1328,7 @@ class Raft:
         if with_entries:
             hi = Index(self.log.last_index + 1)
             try:
-                entries = self.log.entries(progress.next, hi, self.config.append_bytes_max)
+                entries = self.log.entries(progress.next, hi, self.config.settings.append_bytes_max)
             except Corruption:
                 # Storage has recorded the damage, and the shell repairs it. Only this follower has to wait.
                 return False
@@ -1603,7 +1594,7 @@ class Raft:
         # other read, and promises no vote embargo, so `read_position` stays as it is.
         if self.committed_in_own_term() and self._is_quorum_with(message.from_):
             self._release_read(message.from_, message.context, self.log.commit)
-        elif self.role is RaftRole.LEADER and len(self._reads) < self.config.reads_pending_max:
+        elif self.role is RaftRole.LEADER and len(self._reads) < self.config.settings.reads_pending_max:
             self._reads.add(message.from_, message.context)
 
     def _is_quorum_with(self, peer: ReplicaId) -> bool:
@@ -1749,7 +1740,7 @@ class Raft:
         if self._snapshot_request_pause > 0:
             self._snapshot_request_pause -= 1
             return
-        self._snapshot_request_pause = self.config.election_timeout_ticks
+        self._snapshot_request_pause = self.config.settings.election_timeout_ticks
         self._output.messages.append(SnapshotRequest(self.leader, self.id, self.term, self._snapshot_wanted))
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:

@@ -16,7 +16,7 @@ from typing import Protocol
 from raftcache.auth.authorizer import Authorizer
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.settings import Config, ListenSection
-from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.server.grpcio_server import GrpcioServer
 from raftcache.gateway.grpc.server.handlers import Handlers
 from raftcache.gateway.grpc.server.health import HealthService
@@ -24,14 +24,13 @@ from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 from raftcache.gateway.grpc.services import build_handlers
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.server import RedisServer
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.routes import MetadataRoutes
 from raftcache.gateway.traffic import OperationCounter
 from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.node import Node
 from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_clients
-from raftcache.server.settings import client_limits, gateway_settings, kv_limits
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.telemetry import NodeTelemetry
 from raftcache.shard.replica.tracing import TracingSubmitter
@@ -133,30 +132,31 @@ def build_listeners(
     clock, tracer = node.clock, telemetry.tracer
     traced_max = config.telemetry.traced_requests_per_second_max
     trace_limit = TokenBucket(burst=traced_max, per_second=traced_max)
+    pinned = tuple(DATABASE_NAMESPACES) if config.redis.database_kind == "pinned" else ()
     gateway = Gateway(
         node=TracingSubmitter(submit, tracer, clock, limit=trace_limit) if tracer.active else submit,
         routes=build_routes(node, config.node.realm),
         clock=clock,
-        kv_limits=kv_limits(config),
-        settings=gateway_settings(config),
+        limits=config.limits,
+        settings=GatewaySettings(pinned_by_default=pinned),
         authorizer=authorizer,
         tracing=tracer.active,
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
         metrics=telemetry.metrics,
     )
     clients = ClientLimiter(
-        client_limits(config, descriptors_max=descriptors_max),
+        config,
         clock,
         on_ended=telemetry.metrics.rpc,
         on_refused=telemetry.client_refused,
         on_bug=telemetry.request_failed,
+        descriptors_max=descriptors_max,
     )
     telemetry.metrics.count_blocked_clients = lambda: clients.blocked
     telemetry.metrics.count_connections = clients.count_connections
     # The Redis server is built even without a Redis port: it runs the transactions that other nodes send to the leaders
     # here, and the commands of exports and imports.
-    settings = _redis_settings(config)
-    redis = RedisServer(gateway, node, clients, settings, asyncio.get_running_loop())
+    redis = RedisServer(gateway, node, clients, config.redis, asyncio.get_running_loop())
     node.env.rpc.serve(CONSOLE_CLIENTS, lambda _: report_clients(redis))
     grpc = partial(
         build_grpc_server,
@@ -185,22 +185,6 @@ def build_listeners(
 
     return ListenerGroup(listeners(config.listen)), ListenerGroup(
         [] if shared is None else listeners(shared), shared=True
-    )
-
-
-def _redis_settings(config: Config) -> RedisSettings:
-    """Returns the settings of the Redis server from the section `[redis]` of the configuration."""
-    return RedisSettings(
-        config.redis.deadline_ms,
-        config.redis.strict_multi,
-        config.redis.database_bytes_max,
-        database_kind=config.redis.database_kind,
-        strict_order=config.redis.strict_order,
-        script_cpu_ms=config.redis.script_cpu_ms,
-        script_memory_bytes=config.redis.script_memory_bytes,
-        slowlog_threshold_us=config.redis.slowlog_threshold_us,
-        tracking_bytes_max=config.redis.tracking_bytes_max,
-        keyspace_events=config.redis.keyspace_events,
     )
 
 

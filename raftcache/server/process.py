@@ -49,7 +49,7 @@ from raftcache.server.metric_samples import sample_node
 from raftcache.server.node_files import DiskNodeFiles, is_replaceable
 from raftcache.server.peer_handler import NodePeerHandler
 from raftcache.server.quarantine_gc import QuarantineGc
-from raftcache.server.settings import engine_settings, fit_to_memory, kv_limits, peer_settings, wal_config
+from raftcache.server.settings import engine_settings, fit_to_memory, peer_settings, wal_config
 from raftcache.server.system import open_files, systemd
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.system.interpreter import require_assertions
@@ -306,7 +306,6 @@ class NodeProcess:
 
         env = Env(
             settings=engine_settings(config),
-            limits=kv_limits(config),
             clock=self._clock,
             random=random.Random(secrets.randbits(64)),
             network=network,
@@ -386,12 +385,12 @@ class NodeProcess:
         recorder = LoadRecorder(node, metrics, sampler, self._memory.own_bytes)
         windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, recorder.end_window)
         admin, admin_address = await self._open_admin_port(node, telemetry)
-        ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, node.tick)
+        ticker = Ticker(clock, config.raft.tick_ns, node.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
         lag = LoopLagMonitor(
             metrics.loop_lag,
             clock.monotonic_ns,
-            stall_ns=config.raft.tick_ms * NS_PER_MS,
+            stall_ns=config.raft.tick_ns,
             on_stall=lambda lag_ns: observer.event("loop_stalled", seconds=lag_ns / NS_PER_SECOND),
         )
         try:

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from raftcache.clock import NS_PER_MS, Clock
-from raftcache.config.load import section_fields, section_names, setting_of
-from raftcache.config.settings import Config, SettingType
+from raftcache.config.load import section_fields, section_names
+from raftcache.config.settings import Config, SettingType, setting_of
 from raftcache.errors import Unavailable
 from raftcache.gateway.redis.lua.process import seccomp_problem
 from raftcache.node.admin.model import NodeExamination

@@ -20,7 +20,6 @@ from raftcache.shard.observer import Observer
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.storage.state.store import StateStore
@@ -143,7 +142,6 @@ class Env:
     """
 
     settings: EngineSettings
-    limits: KvLimits
     clock: Clock
     random: random_module.Random
     network: Network

@@ -4,6 +4,7 @@ A command is first evaluated, and written only when nothing can refuse it any mo
 `Failure` has changed nothing. The message of a failure may quote the state, but nothing that differs between nodes.
 """
 
+from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import (
     Fenced,
     InvalidRequest,
@@ -17,13 +18,7 @@ from raftcache.statemachine.model.collection_records import wrong_type_error
 from raftcache.statemachine.model.layout import (
     FIRST_NAMED_NAMESPACE,
 )
-from raftcache.statemachine.model.limits import (
-    ASKED_KEY_BYTES_MAX,
-    CEILINGS,
-    KEY_BYTES_CEILING,
-    KvLimits,
-    describe_key,
-)
+from raftcache.statemachine.model.limits import ASKED_KEY_BYTES_MAX, CEILINGS, describe_key
 from raftcache.statemachine.model.restore_revisions import session_number_min
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations import (
@@ -68,7 +63,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 class OperationExecutor:
     """Checks an operation against the limits, the shard's slots and its namespaces, and executes it."""
 
-    def __init__(self, keys: KeyTable, sessions: SessionTable, ownership: SlotOwnership, limits: KvLimits) -> None:
+    def __init__(self, keys: KeyTable, sessions: SessionTable, ownership: SlotOwnership, limits: LimitsSection) -> None:
         self.term = Term(0)
         """The term of the entry that is being applied."""
         self.is_open = False

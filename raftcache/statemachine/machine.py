@@ -26,6 +26,7 @@ from collections.abc import Iterator
 
 from xxhash import xxh3_64_digest, xxh32_intdigest
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     Corruption,
 )
@@ -45,10 +46,7 @@ from raftcache.statemachine.model.layout import (
     slot_of_record,
     table_end,
 )
-from raftcache.statemachine.model.limits import (
-    KvLimits,
-    check_ranges,
-)
+from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import (
     CloseSession,
@@ -88,7 +86,7 @@ class StateMachine:
     `Records` store.
     """
 
-    def __init__(self, records: Records, limits: KvLimits) -> None:
+    def __init__(self, records: Records, limits: LimitsSection) -> None:
         """Loads a shard's state machine from the store `records`, which `create` or a finished flush must have written.
 
         `limits` only bound the size of read results, and never affect the state.
@@ -152,7 +150,7 @@ class StateMachine:
         index: Index,
         term: Term,
         configuration: bytes,
-        limits: KvLimits | None = None,
+        limits: LimitsSection | None = None,
         revision: Revision = Revision(0),
         clock_ms: int = 0,
         phase: ShardPhase = ShardPhase.OPEN,
@@ -173,7 +171,7 @@ class StateMachine:
             hashes.touch(slot_of_record(record_key)).add(record)
             revision = max(revision, entry.mod_revision)
         hashes.flush(records)
-        SessionLimits.of(limits or KvLimits()).store(records)
+        SessionLimits.of(limits or LimitsSection()).store(records)
         SlotOwnership(shard, ranges, phase).store(records)
         StoredConfiguration(index, term, configuration).store(records)
         ShardUsage.of(0, count_usage(records)).store(records)

@@ -5,12 +5,12 @@ missing. A page has at least one entry, or has skipped keys, so paging always ma
 long keys that lie outside the range although they begin like one of its bounds.
 """
 
+from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     data_prefix,
     decode_record,
 )
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
@@ -26,7 +26,7 @@ or a keys-only scan.
 """
 
 
-def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
+def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
     """Returns one page of the keys in the range of `operation`, limited by the operation's limits and by this node's
     `limits`.
 

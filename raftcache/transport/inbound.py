@@ -353,10 +353,10 @@ class InboundConnection:
             return
         self.node = theirs.node
         self.purpose, self.boot_id = hello.purpose, theirs.boot_position[0]
-        self._outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.frame_bytes_max)
+        self._outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.limits.frame_bytes_max)
         connection.traffic = local.traffic_of(theirs.node)
         connection.write_frame(FrameType.HELLO_REPLY, encode_hello_reply(verdict))
-        connection.establish(local.settings.frame_bytes_max)
+        connection.establish(local.settings.limits.frame_bytes_max)
         self.bootstrap_only = not same_cluster(local.identity, theirs)
         if self.bootstrap_only:
             return

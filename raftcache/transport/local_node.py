@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from raftcache.clock import Clock
+from raftcache.config.settings import LimitsSection, RaftSection
 from raftcache.errors import IdentityMismatch, RaftCacheError
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
@@ -61,10 +62,8 @@ class PeerSettings:
     listen: Address = ("127.0.0.1", 0)
     advertise: Address | None = None
     """The address that other nodes should dial, or None to use the listening address."""
-    frame_bytes_max: int = 8 << 20
-    """The largest frame payload: enough for a full AppendEntries (1 MiB) or a request of 4 MiB, with headers. A connection
-    uses the lower value of its two ends.
-    """
+    raft: RaftSection = field(default_factory=RaftSection)
+    limits: LimitsSection = field(default_factory=LimitsSection)
     bulk_bytes_max: int = BULK_BYTES_MAX
     rpc_bytes_max: int = RPC_BYTES_MAX
     requests_in_flight_max: int = 1024
@@ -94,9 +93,6 @@ class PeerSettings:
     so this bounds the nodes of a cluster.
     """
     snapshots_in_max: int = 2
-    snapshots_out_max: int = 2
-    snapshot_bytes_per_second_max: int = 256 << 20
-    """The rate limit of each outgoing snapshot (`raft.snapshot_bytes_per_second`); 0 means no limit."""
     snapshot_stall_ms: int = 30_000
     """A snapshot transfer that makes no progress for this long is aborted: the receiver's disk is probably stuck."""
     snapshot_verify_ms: int = 600_000
@@ -232,7 +228,7 @@ def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarn
     """
     address = settings.advertise or settings.listen
     return PeerIdentity(
-        cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.frame_bytes_max, NEWEST
+        cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.limits.frame_bytes_max, NEWEST
     )
 
 

@@ -187,7 +187,7 @@ class OutboundLink:
             return Unavailable(f"{self._peer} and this node are not in one initialised cluster")
         size, size_max = (
             len(payload) + RPC_HEADER_BYTES,
-            min(self.outbox.frame_bytes_max, self._local.settings.frame_bytes_max),
+            min(self.outbox.frame_bytes_max, self._local.settings.limits.frame_bytes_max),
         )
         return request_too_large(self._peer, size, size_max) if size > size_max else None
 
@@ -488,10 +488,10 @@ class OutboundLink:
         self._duplicate_since_ns = 0
         self._sent_durable = None
         self._ping_pending, self._ping_sent_ns = False, 0
-        self.outbox.frame_bytes_max = min(local.settings.frame_bytes_max, theirs.frame_bytes_max)
+        self.outbox.frame_bytes_max = min(local.settings.limits.frame_bytes_max, theirs.frame_bytes_max)
         if self.bootstrap_only:
             self.traffic.messages_dropped += self.outbox.clear_messages()
-        connection.establish(local.settings.frame_bytes_max)
+        connection.establish(local.settings.limits.frame_bytes_max)
         member = self.node != ANY_NODE and not self.bootstrap_only
         if member:
             local.record_peer(theirs)

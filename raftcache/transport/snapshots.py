@@ -347,7 +347,7 @@ class OutgoingSnapshots:
         event loop, with whether it succeeded. `source` is not used after that.
         """
         key = shard, message.to
-        if key in self._tasks or len(self._tasks) >= self._local.settings.snapshots_out_max:
+        if key in self._tasks or len(self._tasks) >= self._local.settings.raft.snapshots_out_max:
             self._local.report("snapshot_deferred", peer=node, shard=shard, error="too many snapshots are being sent")
             asyncio.get_running_loop().call_soon(on_done, False)
             return
@@ -501,7 +501,7 @@ def _check_handshake_frame(local: LocalNode, node: NodeId, frame_type: FrameType
         raise refused
     if not same_cluster(local.identity, reply.identity):
         raise Unavailable(f"node {node} is in no cluster yet")
-    return min(local.settings.frame_bytes_max, reply.identity.frame_bytes_max)
+    return min(local.settings.limits.frame_bytes_max, reply.identity.frame_bytes_max)
 
 
 async def _await_result(frames: _FrameReader) -> None:
@@ -538,7 +538,7 @@ async def _send_chunks(
             async with asyncio.timeout(settings.snapshot_stall_ms / 1000):
                 await writer.drain()
             limits = [
-                rate for rate in (settings.snapshot_bytes_per_second_max, rate_limit() if rate_limit else 0) if rate
+                rate for rate in (settings.raft.snapshot_bytes_per_second, rate_limit() if rate_limit else 0) if rate
             ]
             if limits:
                 now_ns = clock.monotonic_ns()

@@ -45,4 +45,4 @@ def test_largest_metadata_fits_into_a_frame() -> None:
     """The catalog can store a full copy of the metadata with the most shards, voters, nodes and users."""
     settings = EngineSettings()
     size = len(largest(SHARDS_MAX).encode()) + TABLE_BYTES_MAX
-    assert size + max(settings.entry_bytes_max, settings.append_bytes_max) < settings.frame_bytes_max
+    assert size + max(settings.raft.entry_bytes_max, settings.raft.append_bytes_max) < settings.limits.frame_bytes_max

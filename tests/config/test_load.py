@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.config import Config, load, parse_assignment
+from raftcache.config.load import load, parse_assignment
+from raftcache.config.settings import Config
 from raftcache.errors import ConfigError
 from tests.framework.properties import CHARACTERS, scaled
 

@@ -1,13 +1,14 @@
 """Showing settings: what is shown can be loaded, and the sample that ships is the truth."""
 
-import inspect
 import re
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from raftcache.config import Config, TlsSection, default, diff, effective, load, sample
+from raftcache.config.load import load
+from raftcache.config.settings import Config
+from raftcache.config.show import default, diff, effective, sample
 
 SAMPLE = Path(__file__).parents[2] / "deploy" / "raftcache.toml"
 
@@ -50,13 +51,13 @@ def test_every_setting_is_read_by_somebody() -> None:
     """The name of every setting occurs in the code, so no setting is without effect."""
     package = Path(__file__).parents[2] / "raftcache"
     code = "\n".join(path.read_text() for path in package.rglob("*.py") if path.parent.name != "config")
-    code += (package / "config/processes.py").read_text() + inspect.getsource(TlsSection.client_auth_of)
+    code += (package / "config/processes.py").read_text() + (package / "config/settings.py").read_text()
     document = tomllib.loads(default())
     assert [] == [key for table in document.values() for key in table if not re.search(rf"\.{key}\b", code)]
 
 
 def test_the_sample_file_that_ships_is_the_generated_one() -> None:
-    """Regenerate with: python -c 'import raftcache.config as c; print(c.sample(), end="")' > deploy/raftcache.toml"""
+    """Regenerate with: raftcache config sample > deploy/raftcache.toml"""
     assert sample() == SAMPLE.read_text()
 
 

@@ -4,10 +4,11 @@ from dataclasses import fields
 
 import pytest
 
-from raftcache.config import Config, load, violations
+from raftcache.config.load import load
+from raftcache.config.settings import Config, LimitsSection, setting_of
+from raftcache.config.validation import violations
 from raftcache.errors import ConfigError
-from raftcache.shard.settings import EngineSettings
-from raftcache.statemachine.model.limits import CEILINGS, KvLimits
+from raftcache.statemachine.model.limits import CEILINGS
 
 MUTUAL_TLS = {"tls.client_cert": "a.pem", "tls.client_key": "a.key", "tls.client_ca": "ca.pem"}
 LOOPBACK = ("127.0.0.1:7500", "127.9.9.9:7500", "[::1]:7500", "localhost:7500")
@@ -118,32 +119,11 @@ def test_free_ports_may_be_asked_for_on_all_three_listeners() -> None:
     load(flags={f"listen.{name}": "127.0.0.1:0" for name in ("client", "peer", "admin")})
 
 
-def test_limits_agree_with_the_state_machines() -> None:
-    """The settings and the state machine, which may not import each other, have the same limits, defaults and ceilings."""
-    ours = Config().limits
-    highest = {}
-    for item in fields(KvLimits):
-        assert getattr(KvLimits(), item.name) == getattr(ours, item.name), item.name
-        setting = next(field for field in fields(ours) if field.name == item.name).metadata["setting"]
-        highest[item.name] = int(setting.hi)
+def test_no_limit_can_exceed_its_ceiling() -> None:
+    """The highest allowed value of a limit is the one that the state machine checks when it applies a command."""
+    for item in fields(LimitsSection):
         if item.name in ("key_bytes_max", "value_bytes_max", "transaction_operations_max", "transaction_bytes_max"):
-            assert getattr(CEILINGS, item.name) == setting.hi, item.name
-    KvLimits(**highest)
-
-
-def test_the_engine_has_the_same_defaults() -> None:
-    """A test or simulation that builds an engine by hand runs with what production runs with."""
-    config, engine = Config(), EngineSettings()
-    sections = (config.raft, config.storage, config.limits)
-    compared = 0
-    for item in fields(engine):
-        for suffix, factor in (("_ns", 1), ("_ms", 1_000_000), ("_us", 1_000)):
-            name = item.name if suffix == "_ns" else item.name.removesuffix("_ns") + suffix
-            for section in sections:
-                if hasattr(section, name) and (suffix == "_ns" or item.name.endswith("_ns")):
-                    assert getattr(engine, item.name) == getattr(section, name) * factor, item.name
-                    compared += 1
-    assert compared >= 15, f"only {compared} settings were found in both: were they renamed?"
+            assert getattr(CEILINGS, item.name) == setting_of(item).hi, item.name
 
 
 def test_advertised_addresses_default_to_the_listeners() -> None:

@@ -383,7 +383,7 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
     count.
     """
     nodes = cluster()
-    silent_ticks = SILENT_ELECTIONS * nodes.settings.election_timeout_ticks
+    silent_ticks = SILENT_ELECTIONS * nodes.settings.raft.election_timeout_ticks
     nodes.isolate(nodes[SPARE])
     nodes.tick(silent_ticks)
     nodes.heal()
@@ -400,7 +400,7 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     """A move whose target stays full waits with a note, and is finally given up."""
     nodes = cluster()
     submit_and_fill(nodes, MOVE)
-    nodes.tick(GIVE_UP_AFTER_NS // nodes.settings.tick_ns // 2)
+    nodes.tick(GIVE_UP_AFTER_NS // nodes.settings.raft.tick_ns // 2)
     assert ["node n4 to have free space"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
     assert "node n4 is down, full or stuck" == ended(nodes).note
 

@@ -12,14 +12,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.commands import pubsub
 from raftcache.gateway.redis.execution import command_table
 from raftcache.gateway.redis.execution import limits as costs
 from raftcache.gateway.redis.protocol import parser
 from raftcache.statemachine.model.collection_records import GARBAGE, id_of_root
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.operations import PutCollection, WriteResult
 from tests.framework.costs.redis_collections import (
@@ -110,9 +109,11 @@ SIZES = Sizes(
     elements=1_000_000 // SCALE,
     repeats=10,
 )
-LIMITS = (
-    KvLimits(value_bytes_max=SIZES.value_bytes, transaction_bytes_max=SIZES.call_bytes),
-    GatewaySettings(batch_reply_bytes_max=SIZES.reply_bytes, in_flight_bytes_max=(256 << 20) // SCALE),
+LIMITS = LimitsSection(
+    value_bytes_max=SIZES.value_bytes,
+    transaction_bytes_max=SIZES.call_bytes,
+    batch_reply_bytes_max=SIZES.reply_bytes,
+    in_flight_bytes_max=(256 << 20) // SCALE,
 )
 
 
@@ -146,8 +147,8 @@ def scaled() -> Iterator[None]:
         yield
 
 
-def one_node(turn_ns: int, kind: str = DEFAULT_KIND) -> RedisServers:
-    settings = replace(LONG_DEADLINE, turn_ns=turn_ns)
+def one_node(turn_us: int, kind: str = DEFAULT_KIND) -> RedisServers:
+    settings = replace(LONG_DEADLINE, turn_us=turn_us)
     servers = RedisServers(1, kind=kind, settings=settings, limits=LIMITS, apply_bytes_per_turn=(8 << 20) // SCALE)
     servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
     return servers
@@ -252,7 +253,7 @@ def test_every_command_has_a_template() -> None:
 
 def test_the_full_sizes_are_the_real_limits() -> None:
     """A limit that is raised must be raised in the loads too."""
-    limits = KvLimits()
+    limits = LimitsSection()
     assert Sizes() == Sizes(
         parser.ARGUMENTS_MAX,
         command_table.STEP_ARGUMENTS_MAX,
@@ -266,7 +267,7 @@ def test_the_full_sizes_are_the_real_limits() -> None:
         parser.ARGUMENT_BYTES_MAX,
         parser.COMMAND_BYTES_MAX,
         costs.CALL_PAGES_MAX,
-        GatewaySettings().batch_reply_bytes_max,
+        limits.batch_reply_bytes_max,
     )
 
 
@@ -359,7 +360,7 @@ def test_the_longest_deletes_are_done_in_short_steps() -> None:
 def test_a_node_that_never_pauses_is_found() -> None:
     """This is the canary for the count of calls: the time budget is too long to be spent."""
     load = Load("mget", [command_of("mget", SIZES, "repeated", SIZES.arguments)])
-    assert cost_of(one_node(turn_ns=10**9), load).calls > CALLS_MAX
+    assert cost_of(one_node(turn_us=10**6), load).calls > CALLS_MAX
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftcache.config import load
+from raftcache.config.load import load
 from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
 
 UNIT = DEPLOY / "raftcache.service"

@@ -14,7 +14,7 @@ import yaml
 from deploy.monitoring.alerts import ALERTS
 from raftcache.cli.help.topics import find_topics
 from raftcache.cli.server.serve import FLAGS
-from raftcache.config import load
+from raftcache.config.load import load
 from raftcache.server.supervisor import STOP_SECONDS
 from raftcache.version import VERSION
 from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run

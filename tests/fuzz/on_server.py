@@ -14,20 +14,21 @@ from unittest.mock import patch
 
 from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.clock import NS_PER_MS, Clock
+from raftcache.config.settings import Config, LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.grpc.server import http2_connection
 from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, ErrorStatus, GrpcCall, Handlers, StreamSink
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.http2_calls import Http2Call, StreamCall, UnaryCall
 from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
-from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.net.http2 import frames, headers
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.hpack import HpackEncoder
 from tests.framework.network.raw_http2_client import request_fields
 from tests.fuzz.invariants import Reader, check_connection
 
-_LIMITS: Final = ClientLimits(in_flight_max=6, held_bytes_max=200_000)
+_LIMITS: Final = LimitsSection(in_flight_requests_max=6, in_flight_bytes_max=200_000)
 _MESSAGE_BYTES_MAX: Final = 200_000
 _ACTION_BYTES: Final = 5
 _ACTIONS_MAX: Final = 120
@@ -70,7 +71,7 @@ class _Scene:
             streams={"/a/Stream": self._streams} | HealthService(("a",)).stream_methods(),
         )
         self.clients = ClientLimiter(
-            _LIMITS,
+            Config(limits=_LIMITS),
             cast(Clock, self),
             on_ended=lambda method, code, took_ns: None,
             on_refused=lambda address, certificate, reason: None,
@@ -178,11 +179,11 @@ class _Scene:
             if client.connected:
                 held = connection.buffered_bytes + len(connection._unparsed) + connection.http2.sender.unsent
                 assert held == connection.held_bytes, f"{connection.held_bytes} counted, {held} held"
-        assert in_flight == clients.in_flight <= _LIMITS.in_flight_max, (
+        assert in_flight == clients.in_flight <= _LIMITS.in_flight_requests_max, (
             f"{clients.in_flight} counted, {in_flight} in flight"
         )
         held = sum(client.connection.held_bytes for client in self._clients)
-        assert held == clients.held_bytes <= _LIMITS.held_bytes_max, f"{clients.held_bytes} counted, {held} held"
+        assert held == clients.held_bytes <= _LIMITS.in_flight_bytes_max, f"{clients.held_bytes} counted, {held} held"
 
     def finish(self) -> None:
         """Responds to all calls, disconnects the clients, and asserts that the server holds nothing any more."""

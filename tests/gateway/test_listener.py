@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.listener import ClientLimits, ClientListener
+from raftcache.gateway.listener import ClientListener
 from raftcache.net.tls import ClientPortTls
 from tests.framework.gateway.grpc_server import ServerHarness, put, serving, until
 from tests.framework.network.certificates import Authority
@@ -58,7 +59,7 @@ class LineConnection(asyncio.Protocol):
 @pytest.fixture
 async def bench() -> AsyncIterator[ServerHarness]:
     """A node that speaks gRPC, with limits of two connections and 1,000 bytes."""
-    bench = await serving(limits=ClientLimits(connections_max=2, held_bytes_max=1_000))
+    bench = await serving(limits=LimitsSection(connections_max=2, in_flight_bytes_max=1_000))
     yield bench
     await bench.stop()
 

@@ -49,7 +49,7 @@ class Cluster:
         self.authorizer, self.sync = attach(self.outer)
 
     def wait_ms(self, duration_ms: int) -> None:
-        for _ in range(duration_ms * NS_PER_MS // self.nodes.settings.tick_ns):
+        for _ in range(duration_ms * NS_PER_MS // self.nodes.settings.raft.tick_ns):
             self.sync.tick()
             self.nodes.tick()
         self.sync.tick()

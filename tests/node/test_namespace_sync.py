@@ -8,13 +8,13 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import NamespaceChanged, PreconditionFailed, Unavailable
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.ids import ShardId
 from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, RevokeLease, WriteResult
 from raftcache.v1 import kv_pb2
@@ -48,7 +48,7 @@ class Scene:
         return {each.namespace.name: each.version for each in self.admin("describe", "")}
 
     def run(self, operation: Operation) -> Any:
-        asked = PendingRequest(request := Request(None, operation, operation.check(KvLimits()), 1 << 60))
+        asked = PendingRequest(request := Request(None, operation, operation.check(LimitsSection()), 1 << 60))
         self.leader.engine.submit([request], asked)
         self.nodes.tick(2)
         return asked.result

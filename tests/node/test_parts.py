@@ -20,7 +20,6 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.rpc.messages import FIND_LEADER, GROUP_MEMBERS, GroupMembers
 from raftcache.shard.settings import EngineSettings
-from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.nodes.cluster import SHARD, Recorder, Scheduler
 
@@ -57,7 +56,6 @@ def make_env(peer_client: FakePeerClient, scheduler: Scheduler | None = None) ->
     clock, observer, network = ManualClock(), Recorder(), cast(Network, peer_client)
     return Env(
         settings=EngineSettings(),
-        limits=KvLimits(),
         clock=clock,
         random=random.Random(1),
         network=network,

@@ -24,7 +24,9 @@ def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) 
     """Nodes stay ready when all of them are full, so that a load balancer still passes on reads and deletes."""
     nodes = InProcessCluster(3)
     nodes.put(nodes.lead(), b"k")
-    reserve = nodes.settings.disk_free_bytes_min if resource == "disk_free" else nodes.settings.memory_reserve_bytes
+    reserve = (
+        nodes.settings.storage.disk_free_bytes_min if resource == "disk_free" else nodes.settings.memory_reserve_bytes
+    )
     for node in nodes:
         setattr(node, resource, reserve // share)
         if restarted:
@@ -42,7 +44,7 @@ def test_a_full_node_among_others_serves_every_request() -> None:
     """A full node stays ready and serves every request by forwarding it to leaders with free space."""
     nodes = InProcessCluster(3)
     full = nodes.lead()
-    full.disk_free = nodes.settings.disk_free_bytes_min // 2
+    full.disk_free = nodes.settings.storage.disk_free_bytes_min // 2
     nodes.until(lambda: not full.leads() and not unmet(full), "it to hand over, and be ready")
     nodes.lead()
     assert nodes.put(full, b"k").result.succeeded

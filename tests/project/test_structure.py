@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.catalog.settings import SETTINGS
-from raftcache.config import Config
+from raftcache.config.settings import Config
 from tests.framework.sources import PACKAGE, TOP, Module, own_modules, tracked
 
 MODULES_MAX = 15

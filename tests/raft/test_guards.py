@@ -151,7 +151,7 @@ GUARDS = [
     Guard(
         "timeouts are drawn at random",
         "test_paper::test_election_timeouts_are_spread_over_the_whole_range",
-        (("self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)", "earliest"),),
+        (("self._random.randint(earliest, earliest + config.settings.election_timeout_ticks - 1)", "earliest"),),
         arguments={"role": RaftRole.FOLLOWER},
     ),
     Guard(
@@ -434,7 +434,12 @@ GUARDS = [
     Guard(
         "a transfer is given up in time",
         "core.test_leader_transfer::test_transfer_is_given_up_after_an_election_timeout",
-        (("            if self._transfer_elapsed >= self.config.election_timeout_ticks:", "            if False:"),),
+        (
+            (
+                "            if self._transfer_elapsed >= self.config.settings.election_timeout_ticks:",
+                "            if False:",
+            ),
+        ),
     ),
     Guard(
         "the successor has the whole log",

@@ -34,6 +34,7 @@ from raftcache.raft.messages import (
 )
 from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, entry, ids, only
 from tests.framework.raft.invariants import InvariantViolated
+from tests.framework.settings import raft_config
 
 ONE, TWO, THREE, FOUR = ids(1, 2, 3, 4)
 
@@ -701,12 +702,12 @@ def test_pitfall_38_damaged_log_votes_only_for_logs_that_reach_what_it_lost() ->
 
 def with_floor(shell: Shell, floor: tuple[Term, Index]) -> None:
     """Restarts a replica with an incomplete log and a vote floor."""
-    from raftcache.raft.core import Raft, RaftConfig
+    from raftcache.raft.core import Raft
 
     shell.restart()
     checkpoint = shell.image.checkpoint.meta
     shell.raft = Raft(
-        RaftConfig(replica=shell.id, election_timeout_ticks=ELECTION_TICKS),
+        raft_config(replica=shell.id, election_timeout_ticks=ELECTION_TICKS),
         shell.log,
         hard_state=shell.image.hard_state,
         configuration=checkpoint.configuration,

@@ -4,10 +4,10 @@ import pytest
 
 from raftcache.errors import Overloaded
 from raftcache.ids import NO_REPLICA, Index, ReplicaId
-from raftcache.raft.core import RaftConfig
 from raftcache.raft.messages import ReadIndexReply, ReadIndexRequest
 from raftcache.raft.reads import ForwardedReads, ReadQueue
 from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat, of
+from tests.framework.settings import raft_config
 
 
 def test_reads_of_one_turn_share_a_round() -> None:
@@ -109,7 +109,7 @@ def test_followers_reads_share_one_request_and_expire_unanswered() -> None:
 
 def test_pending_reads_are_bounded() -> None:
     """At the limit a read is refused, definitely."""
-    solo = Solo(settings=RaftConfig(ReplicaId(1), reads_pending_max=2))
+    solo = Solo(settings=raft_config(ReplicaId(1), reads_pending_max=2))
     solo.lead()
     solo.raft.read_index(1)
     solo.raft.read_index(2)

@@ -13,7 +13,8 @@ import pytest
 from raftcache.auth.audit import REPEATS_MAX, AuditKind
 from raftcache.auth.authorizer import TableState
 from raftcache.auth.login import Login
-from raftcache.config import Config, load
+from raftcache.config.load import load
+from raftcache.config.settings import Config
 from raftcache.errors import Unauthenticated, Unavailable
 from raftcache.node.admin.auth.node_state import AUTH_STATE
 from raftcache.node.admin.peer_client import PeerClient

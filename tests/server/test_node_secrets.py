@@ -14,7 +14,8 @@ from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED
-from raftcache.config import Config, load
+from raftcache.config.load import load
+from raftcache.config.settings import Config
 from raftcache.errors import ConfigError, PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId
 from raftcache.node.admin.peer_client import PeerClient

@@ -6,10 +6,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Term
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.expiry import EXTEND_RECORDS
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
     Append,
     Command,
@@ -143,7 +143,7 @@ class Expiring(RuleBasedStateMachine):
     @rule(key=KEYS, ttl=TTLS)
     def append(self, key: bytes, ttl: Ttl) -> None:
         append, value = Append(key, b"1", **self.sent(ttl)), (self.value(key) or b"") + b"1"
-        append.check(KvLimits(value_bytes_max=2))
+        append.check(LimitsSection(value_bytes_max=2))
         assert (len(value) <= 2) == isinstance(self.do(append), IncrementResult)
         if len(value) <= 2:
             self.write(key, value, (0, TtlKind.KEEP) if key in self.model else ttl)

@@ -2,13 +2,12 @@
 
 import pytest
 
+from raftcache.config.settings import VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, Revision, Slot, Term
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model import limits as kv_limits
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -273,7 +272,7 @@ def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypat
     [
         (Put(b"", b"v"), "INVALID_REQUEST"),
         (Put(b"k" * 65_537, b"v"), "KEY_TOO_LONG"),
-        (Put(b"k", b"v" * (kv_limits.VALUE_BYTES_CEILING + 1)), "VALUE_TOO_LARGE"),
+        (Put(b"k", b"v" * (VALUE_BYTES_CEILING + 1)), "VALUE_TOO_LARGE"),
         (Put(b"k", b"v", ttl_ms=2**64 - 1), "INVALID_REQUEST"),
         (Put(b"k", b"v", lease=1), "CROSS_SLOT"),
         (Put(b"k", b"v", namespace=2), "INVALID_REQUEST"),
@@ -294,7 +293,7 @@ def test_bad_commands_in_the_log_are_failures(shard: Shard, operation: Operation
 
 def test_apply_holds_to_ceilings_and_not_to_settings() -> None:
     """`apply` ignores a node's configured limits, so that nodes with different settings reach the same state."""
-    shard = Shard(limits=KvLimits(key_bytes_max=1, value_bytes_max=1))
+    shard = Shard(limits=LimitsSection(key_bytes_max=1, value_bytes_max=1))
     assert done(1) == shard.one(Put(b"k" * 65_536, b"v" * 1000))
 
 
@@ -380,7 +379,7 @@ def test_unknown_namespaces_cannot_be_read(shard: Shard) -> None:
 
 def test_scans_page_through_the_range_in_order() -> None:
     """Each page starts where the last one said, and together they are the range, once."""
-    shard = Shard(limits=KvLimits(scan_entries_max=3))
+    shard = Shard(limits=LimitsSection(scan_entries_max=3))
     keys = [b"k%02d" % number for number in range(20)]
     shard.run(*(Put(key, b"v") for key in reversed(keys)), Put(b"a", b""), Put(b"z", b""))
     seen: list[bytes] = []
@@ -513,12 +512,12 @@ def test_half_stored_records_cannot_be_loaded() -> None:
             assert machine.write_back.flushed is None
             assert not verify(records).ok
             with pytest.raises(Corruption, match="has no record b'Mstate'"):
-                StateMachine(records, KvLimits())
+                StateMachine(records, LimitsSection())
             machine.write_back.store_some(3)
     assert machine.write_back.flushed == FlushedPosition(Index(4), TERM, b"members")
     assert [] == verify(records).problems
     assert 5 == machine.applied_index
-    assert 4 == StateMachine(records, KvLimits()).applied_index
+    assert 4 == StateMachine(records, LimitsSection()).applied_index
     shard.reload()
 
 
@@ -593,7 +592,7 @@ def test_records_of_a_newer_release_stop_the_replica(shard: Shard, version: int)
     state = records.get(STATE_KEY) or b""
     records.put(STATE_KEY, seal(STATE_KEY, bytes([max(version, META_VERSION + 1)]) + state[1:-8]))
     with pytest.raises(UnsupportedVersion):
-        StateMachine(records, KvLimits())
+        StateMachine(records, LimitsSection())
 
 
 def test_records_with_reserved_fields_are_read_and_overwritten(shard: Shard) -> None:
@@ -619,5 +618,5 @@ def test_a_missing_meta_record_is_corruption(shard: Shard) -> None:
         records = shard.records.copy()
         records.delete(key)
         with pytest.raises(Corruption, match="has no record"):
-            StateMachine(records, KvLimits())
+            StateMachine(records, LimitsSection())
         assert not verify(records).ok

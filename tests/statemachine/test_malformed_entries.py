@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Failure, OptimisticCommit, Put
 from tests.framework.fakes.records import MemoryRecords
@@ -94,7 +94,7 @@ def test_an_undecodable_batch_stops_the_replica() -> None:
         shard.apply(b"\1no batch")
     # The next start finds the state before the entry, and can apply what a better release makes of it.
     shard.records.rollback()
-    machine = StateMachine(shard.records, KvLimits())
+    machine = StateMachine(shard.records, LimitsSection())
     assert (3, 2) == (machine.applied_index, machine.revision)
 
 

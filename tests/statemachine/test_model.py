@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.operations import (
     CloseSession,
     CompareAndSwap,
@@ -43,7 +43,7 @@ from tests.simulation.checkers.change_feed import ChangeFeedCopy
 
 WINDOW = 4
 SESSIONS_MAX = 3
-LIMITS = KvLimits(session_window=WINDOW, sessions_max=SESSIONS_MAX)
+LIMITS = LimitsSection(session_window=WINDOW, sessions_max=SESSIONS_MAX)
 
 
 class Refused(Exception):

@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.model.layout import SYSTEM_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     CheckUnchanged,
@@ -90,7 +90,7 @@ def test_the_sessions_of_a_batch_keep_their_order_across_a_restart() -> None:
     """A replica that has restarted closes the same least recently used session as one that has not."""
     hashes = []
     for restarts in (False, True):
-        shard = Shard(limits=KvLimits(sessions_max=3))
+        shard = Shard(limits=LimitsSection(sessions_max=3))
         sessions = [shard.open() for _ in range(3)]
         stamps = [SessionStamp(session, 1, 1) for session in reversed(sessions)]
         shard.run(commit(b"a", *stamps[:2]), commit(b"b", stamps[2]))

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 import pytest
 from xxhash import xxh3_64_intdigest
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
 from raftcache.ids import Index, Slot
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_DATA, TABLE_HASHES, seal, table_end, unseal
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.operations import Delete, Put, SessionStamp, SetCachedSlots
 from raftcache.statemachine.tables.meta import CONFIGURATION_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SLOT_BITMAP_BYTES
@@ -123,10 +123,10 @@ def test_a_page_of_hashes_behind_the_last_slot_is_damage(shard: Shard) -> None:
     last, beyond = (page_key(SLOT_COUNT // PAGE_SLOTS - 1), page_key(SLOT_COUNT // PAGE_SLOTS))
     empty = bytes([PAGE_VERSION]) + bytes(PAGE_SLOTS * 24)
     shard.records.put(last, seal(last, empty))
-    StateMachine(shard.records, KvLimits())
+    StateMachine(shard.records, LimitsSection())
     shard.records.put(beyond, seal(beyond, empty))
     with pytest.raises(Corruption, match="is no page of hashes"):
-        StateMachine(shard.records, KvLimits())
+        StateMachine(shard.records, LimitsSection())
     assert not verify(shard.records).ok
 
 

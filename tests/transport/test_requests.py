@@ -42,6 +42,7 @@ from tests.framework.network.peers import (
     soon_ns,
     until_blocked,
 )
+from tests.framework.settings import with_settings
 
 MIB = 1 << 20
 TWO = NodeId(2)
@@ -198,7 +199,7 @@ async def test_acceptor_bounds_what_it_takes() -> None:
 async def test_request_larger_than_a_frame_is_refused() -> None:
     """A request larger than a frame raises `BatchTooLarge`, which names the limit."""
     async with rig() as net:
-        one, _ = await net.pair(replace(FAST, frame_bytes_max=MIB))
+        one, _ = await net.pair(with_settings(FAST, frame_bytes_max=MIB))
         with pytest.raises(BatchTooLarge, match="larger than a frame of 1048576 bytes"):
             await one.ask(2, bytes(MIB))
 
@@ -227,7 +228,7 @@ async def test_response_larger_than_a_frame_comes_in_parts(more: int) -> None:
     """Responses larger than a frame arrive in parts, interleaved with other responses."""
     responses = [bytes([1]) * (MIB + more), b"small", bytes([3]) * (MIB + more)]
     async with rig() as net:
-        one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
+        one, two = await net.pair(with_settings(FAST, frame_bytes_max=MIB))
         two.responding = False
         asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in responses]
         await two.until(lambda: len(two.pending) == len(responses))
@@ -241,7 +242,7 @@ async def test_response_larger_than_any_is_an_unknown_outcome(monkeypatch: pytes
     """A response above `RESPONSE_BYTES_MAX` is dropped, and the caller gets `OutcomeUnknown`."""
     monkeypatch.setattr(inbound, "RESPONSE_BYTES_MAX", 2 * MIB)
     async with rig() as net:
-        one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
+        one, two = await net.pair(with_settings(FAST, frame_bytes_max=MIB))
         two.responding = False
         asked = asyncio.ensure_future(one.ask(2, b"x"))
         await two.until(lambda: len(two.pending) == 1)
@@ -255,7 +256,7 @@ async def test_responses_beyond_what_may_wait_are_dropped_and_the_link_goes_on()
     """Large responses beyond the queue's limit are dropped, while small ones pass and the link stays up."""
     responses = [bytes(MIB + MIB // 2)] * 5 + [bytes(SMALL_RESPONSE_BYTES)] * 2
     async with rig() as net:
-        one, two = await net.pair(replace(FAST, frame_bytes_max=MIB, rpc_bytes_max=MIB))
+        one, two = await net.pair(with_settings(FAST, frame_bytes_max=MIB, rpc_bytes_max=MIB))
         two.responding = False
         asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in responses]
         await two.until(lambda: len(two.pending) == len(responses))

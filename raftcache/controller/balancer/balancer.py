@@ -137,7 +137,7 @@ class Balancer:
     def tick(self) -> None:
         """Begins a balancing round if one is due, by asking all nodes for their load reports."""
         metadata = self._registry.metadata
-        self._passed_ms += self._env.settings.tick_ns // MS
+        self._passed_ms += self._env.settings.raft.tick_ns // MS
         wait_ms = min(metadata.settings.heal_after_ms, metadata.settings.balance_after_ms)
         due_ms = min(BUSY_ROUND_MS if self._busy else ROUND_MS, wait_ms // ROUNDS_PER_WAIT)
         if self._passed_ms >= due_ms and not self._in_round:

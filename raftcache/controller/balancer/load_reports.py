@@ -118,10 +118,10 @@ class LoadReporter:
         env = self._env
         idle_ns = env.clock.monotonic_ns() - env.cpu_ns()
         if self._idle_ns:
-            self._lost_ns += max(0, idle_ns - self._idle_ns - env.settings.tick_ns)
+            self._lost_ns += max(0, idle_ns - self._idle_ns - env.settings.raft.tick_ns)
         self._idle_ns = idle_ns
         if env.timers.is_due(STOPPED_EVERY_TICKS):
-            passed_ms = STOPPED_EVERY_TICKS * env.settings.tick_ns // MS
+            passed_ms = STOPPED_EVERY_TICKS * env.settings.raft.tick_ns // MS
             stopped = [replica.replica_id for replica in self._registry.replicas.values() if replica.stopped]
             self._stopped_ms = {
                 replica: self._stopped_ms[replica] + passed_ms if replica in self._stopped_ms else 0
@@ -149,7 +149,7 @@ class LoadReporter:
         return LoadReport(
             at_ms=env.clock.monotonic_ns() // MS,
             lost_ms=self._lost_ns // MS,
-            spare_bytes=env.disk_free() - 2 * env.settings.disk_free_bytes_min,
+            spare_bytes=env.disk_free() - 2 * env.settings.storage.disk_free_bytes_min,
             accepts_work=self._leader_transfers.accepts_leadership and self._latency.current_ns() < STUCK_NS,
             slow_disk=self._latency.is_slow(),
             led_shards=[self._shard_load(replica) for replica in registry.replicas.values() if replica.is_leader],

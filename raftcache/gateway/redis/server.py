@@ -6,6 +6,7 @@ what does not fit to the next turn.
 """
 
 from raftcache.auth.login import Login
+from raftcache.config.settings import RedisSection
 from raftcache.errors import Overloaded
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
@@ -38,7 +39,7 @@ from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
-from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv, RedisSettings
+from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.node.namespaces import NamespaceUpdater
@@ -58,7 +59,7 @@ class RedisServer:
         gateway: Gateway,
         node: Node,
         limiter: ClientLimiter,
-        settings: RedisSettings,
+        settings: RedisSection,
         loop: CallbackLoop,
     ) -> None:
         env = RedisEnv(gateway, node, limiter, settings, loop, self._on_turn)
@@ -75,7 +76,7 @@ class RedisServer:
             limiter.on_bug,
             cpu_ms=settings.script_cpu_ms,
             memory_bytes=settings.script_memory_bytes,
-            message_bytes_max=gateway.settings.batch_reply_bytes_max,
+            message_bytes_max=gateway.limits.batch_reply_bytes_max,
             turn_ns=settings.turn_ns,
         )
         self._speculator = Speculator(self._interpreter, env.schedule)
@@ -137,9 +138,9 @@ class RedisServer:
         Raises: `Overloaded` if the node would refuse these commands at a Redis port; the errors of `run_detached`.
         """
         gateway, limiter = self.env.gateway, self.env.limiter
-        if limiter.in_flight > limiter.limits.in_flight_max:
+        if limiter.in_flight > limiter.limits.in_flight_requests_max:
             raise limiter.overloaded_error()
-        if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
+        if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
         client = RedisClient(self.services, self.dispatcher, self.table, NoSocket(login), 0, self._blocked.start)
         client.namespace = namespace

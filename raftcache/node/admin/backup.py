@@ -264,7 +264,7 @@ class BackupAdmin:
             by_shard.setdefault(engine.owner(slot_in(number, saved.key)), []).append(saved)
         for shard in list(by_shard):
             operation = Restore(revision, by_shard[shard], number)
-            operation.check(self._node.env.limits, internal=True)
+            operation.check(self._node.env.settings.limits, internal=True)
             result = (await self._submit(shard, operation)).result
             if not (isinstance(result, WriteResult) and result.succeeded):
                 raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")

@@ -225,7 +225,12 @@ class ClusterBootstrap:
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
         shards = shards or min(len(members), SHARDS_MAX)
         plan = initial_metadata(
-            cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level, replicas=replicas
+            cluster,
+            entries,
+            shards,
+            session_limits(self._node.env.settings.limits),
+            feature_level=level,
+            replicas=replicas,
         )
         plan = replace(plan, auth=auth)
         if for_restore:

@@ -21,6 +21,7 @@ Caveat: a write that the shard refused only because its session had cached too m
 from collections.abc import Iterable
 from dataclasses import replace
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import SessionExpired, SessionWindow
 from raftcache.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
@@ -39,7 +40,6 @@ from raftcache.statemachine.model.layout import (
     slot_of_record,
     table_end,
 )
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -98,7 +98,7 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
     if closed is not None and not state.exact:
         # A closed shard would refuse to delete the keys that are lost.
         replace(closed, phase=ShardPhase.OPEN).store(records)
-    machine = StateMachine(records, KvLimits())
+    machine = StateMachine(records, LimitsSection())
     partial = None if state.exact else _PartialReplay(machine, state, closed)
     index, term = machine.applied_index, machine.applied_term
     if partial is not None and clock is not None and not state.has_metadata:

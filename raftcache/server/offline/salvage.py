@@ -44,7 +44,7 @@ from raftcache.statemachine.model.layout import (
     table_end,
 )
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS, MEMBERS
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.limits import session_limits_of
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.meta import (
     NAMESPACES_KEY,
@@ -377,7 +377,7 @@ def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_fi
     A shard's first state (`is_first`) has no namespaces yet. The wall-clock time is marked as unknown.
     """
     namespaces = metadata.namespaces
-    SessionLimits.of(KvLimits(**metadata.session_limits)).store(records)
+    SessionLimits.of(session_limits_of(metadata.session_limits)).store(records)
     ShardUsage(0, {}).store(records)
     if not is_first:
         table, shares = NamespaceTable({}), tuple(map(QuotaShare, namespaces.by_name.values()))

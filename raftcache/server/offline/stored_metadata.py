@@ -2,11 +2,11 @@
 
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata
 from raftcache.catalog.patch import apply_patch
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
 from raftcache.shard.reconcile.document_store import DocumentStore
 from raftcache.shard.reconcile.replicated_document import unpack_document
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Get, GetResult, Scan, ScanResult
@@ -19,7 +19,7 @@ def newest_metadata(catalog: Records, known: ClusterMetadata) -> ClusterMetadata
 
     Raises: `Corruption`; `UnsupportedVersion`.
     """
-    machine, store = StateMachine(catalog, KvLimits()), DocumentStore(METADATA_KEY)
+    machine, store = StateMachine(catalog, LimitsSection()), DocumentStore(METADATA_KEY)
 
     def read(operation: Get | Scan) -> object:
         return machine.read(operation, SHARD_WIDE)

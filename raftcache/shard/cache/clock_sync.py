@@ -77,11 +77,11 @@ class ClockSync:
         self._caches = caches
         self._env = env
         self._clock = env.clock
-        self._timeout_ns = env.settings.tick_ns * env.settings.election_timeout_ticks
+        self._timeout_ns = env.settings.raft.election_timeout_ns
         self._registry = registry
         self._ready_queue = ready_queue
         self._polls: dict[ShardId, ClockPoll] = {}
-        self._visited_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.tick_ns
+        self._visited_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.raft.tick_ns
 
     def tick(self) -> None:
         """Keeps the leaders on this node informed of their voters' clocks: starts a new poll of those clocks for each

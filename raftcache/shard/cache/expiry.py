@@ -88,7 +88,7 @@ class KeyExpirer:
         self._renewing: set[Replica] = set()
         self._due_soon: list[Replica] = []
         """The leaders with a key that may expire soon. They are checked at every tick, even if they are quiesced."""
-        self._soon_ms = 2 * VISIT_QUIESCED_EVERY_TICKS * env.settings.tick_ns // MS
+        self._soon_ms = 2 * VISIT_QUIESCED_EVERY_TICKS * env.settings.raft.tick_ns // MS
 
     # --- Removal ------------------------------------------------------------------------------------------------------
 

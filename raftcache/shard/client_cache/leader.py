@@ -201,7 +201,7 @@ class CacheLeader:
             self.copies.end(delegation, reason, now_ns)
             return
         self._extensions[delegation] = _Extension(delegation, extend_at, now_ns, delegation.recalls_sent)
-        if is_first or 4 * self._context.env.settings.tick_ns > self._duration_ms * MS:
+        if is_first or 4 * self._context.env.settings.raft.tick_ns > self._duration_ms * MS:
             self._confirm_leadership(now_ns)
 
     def _confirm_leadership(self, now_ns: int) -> None:
@@ -359,7 +359,7 @@ class CacheLeader:
         if self._start_transfer is not None:
             self._advance_transfer(self._start_transfer, now_ns)
         elif self._unrecorded and now_ns >= self._record_at_ns:
-            self._record_at_ns = now_ns + self._context.env.settings.tick_ns
+            self._record_at_ns = now_ns + self._context.env.settings.raft.tick_ns
             self._record_slots(self.slots.recorded.union([fetch.slot for fetch in self._unrecorded]))
             if not self.slots.is_proposing:
                 self._retry_unrecorded()

@@ -12,6 +12,7 @@ from functools import partial
 
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ShardMetadata
 from raftcache.catalog.shard_change import NewShard
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
@@ -19,7 +20,7 @@ from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.shard.env import Env
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.limits import session_limits_of
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Command, Put
 from raftcache.statemachine.tables.meta import ShardPhase
@@ -29,7 +30,7 @@ FIRST_INDEX = Index(1)
 FIRST_TERM = Term(1)
 
 
-def session_limits(limits: KvLimits) -> dict[str, int]:
+def session_limits(limits: LimitsSection) -> dict[str, int]:
     """Returns, by name, the limits on client sessions, which make retried writes apply only once. A cluster stores them
     at its creation and never changes them, because state machines with different limits would diverge.
     """
@@ -47,7 +48,7 @@ def first_snapshot_meta(shard: ShardMetadata) -> SnapshotMeta:
     return SnapshotMeta(FIRST_INDEX, FIRST_TERM, Configuration(voters=tuple(founders)))
 
 
-def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardMetadata, limits: KvLimits) -> None:
+def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardMetadata, limits: LimitsSection) -> None:
     """Writes the initial state machine of a new shard into `records`. For the catalog (the shard that stores the
     cluster metadata) it also writes that metadata, as the first key.
     """
@@ -60,7 +61,7 @@ def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardM
         index=Index(0) if catalog else FIRST_INDEX,
         term=Term(0) if catalog else FIRST_TERM,
         configuration=configuration,
-        limits=KvLimits(**metadata.session_limits),
+        limits=session_limits_of(metadata.session_limits),
         phase=ShardPhase.FILLING if isinstance(shard.change, NewShard) else ShardPhase.OPEN,
     )
     if catalog:
@@ -100,7 +101,7 @@ def create_first_replica(
         with suppress(Corruption):
             found = state.open()
         if found is None:
-            write = partial(write_first_state, metadata=metadata, shard=shard, limits=env.limits)
+            write = partial(write_first_state, metadata=metadata, shard=shard, limits=env.settings.limits)
             state.bootstrap(write)
     finally:
         # A failed attempt may be repeated in the same process.

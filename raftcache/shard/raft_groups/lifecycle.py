@@ -235,19 +235,7 @@ class ReplicaLifecycle:
             configuration = Configuration() if checkpoint is None else checkpoint.configuration
             applied = Index(0) if machine is None else machine.applied_index
             raft = Raft(
-                RaftConfig(
-                    replica=replica_id,
-                    election_timeout_ticks=settings.election_timeout_ticks,
-                    heartbeat_ticks=settings.heartbeat_ticks,
-                    tick_ns=settings.tick_ns,
-                    append_bytes_max=settings.append_bytes_max,
-                    inflight_messages_max=settings.inflight_messages_max,
-                    inflight_bytes_max=settings.inflight_bytes_max,
-                    uncommitted_bytes_max=settings.uncommitted_bytes_max,
-                    committed_bytes_max_per_ready=settings.committed_bytes_per_ready,
-                    reads_pending_max=settings.reads_pending_max,
-                    push_commits=settings.push_commits,
-                ),
+                RaftConfig(replica_id, settings.raft, push_commits=settings.push_commits),
                 log,
                 hard_state=self._wal.hard_state(replica_id),
                 configuration=configuration,
@@ -287,7 +275,7 @@ class ReplicaLifecycle:
             records, checkpoint = state.open(), state.newest()
             if records is None or checkpoint is None:
                 return None
-            machine = StateMachine(records, self._env.limits)
+            machine = StateMachine(records, self._env.settings.limits)
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
             state.close()

@@ -77,7 +77,7 @@ class LogWriter:
         """Whether a thread is writing or syncing the log. Nothing else may touch the log meanwhile."""
         self.latency = LogLatency(
             env.clock,
-            hang_ns=settings.election_timeout_ticks * settings.tick_ns // 2,
+            hang_ns=settings.raft.election_timeout_ns // 2,
             cpu_ns=env.cpu_ns,
         )
         self.checkpoint_running = False
@@ -337,7 +337,7 @@ class LogWriter:
         """
         latency = self.latency
         latency.on_started(began_ns if began_ns >= 0 else self._clock.monotonic_ns())
-        fast = self._sync_mean_ns <= self._settings.sync_inline_below_ns and not self.checkpoint_running
+        fast = self._sync_mean_ns <= self._settings.storage.sync_inline_below_us * 1000 and not self.checkpoint_running
         if fast and not others and not latency.hung_recently():
             work()
             latency.on_finished(synced=synced)

@@ -42,8 +42,8 @@ class Quiescer:
         self._clock, self._network, self._rpc = env.clock, env.network, env.rpc
         self._registry = registry
         self._needs_reconciling = needs_reconciling
-        self._timeout_ns = settings.election_timeout_ticks * settings.tick_ns
-        self._silent_ticks_max = max(settings.election_timeout_ticks // 2, settings.heartbeat_ticks + 1)
+        self._timeout_ns = settings.raft.election_timeout_ns
+        self._silent_ticks_max = max(settings.raft.election_timeout_ticks // 2, settings.raft.heartbeat_ticks + 1)
         self._sent: dict[NodeId, QuiescedLeaders] = {}
         self._received: dict[NodeId, QuiescedFollowers] = {}
         self._metadata = registry.metadata
@@ -62,7 +62,7 @@ class Quiescer:
         if log_hangs:
             # Only its tick tells a replica that it must not campaign while the disk hangs.
             _unquiesce_all(self._registry.replicas)
-        beats = self._timers.is_due(self._settings.heartbeat_ticks)
+        beats = self._timers.is_due(self._settings.raft.heartbeat_ticks)
         # The last tick's visits may have left work at a quiesced replica.
         for replica in self._registry.to_visit(ticks_ago=1):
             if not self._is_idle(replica):
@@ -92,7 +92,7 @@ class Quiescer:
         """Returns whether the replica has been idle for `quiesce_after_ticks`, after which it may stop getting ticks.
         It is always False if that setting is 0.
         """
-        return 0 < self._settings.quiesce_after_ticks <= replica.idle_ticks
+        return 0 < self._settings.raft.quiesce_after_ticks <= replica.idle_ticks
 
     # --- Unquiescing many replicas at once ----------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class Quiescer:
             if sent.silent_ticks >= self._silent_ticks_max:
                 _unquiesce_all(sent.reachable)
         for node, heard in list(self._received.items()):
-            if heard.silent_ticks + 1 >= self._settings.election_timeout_ticks:
+            if heard.silent_ticks + 1 >= self._settings.raft.election_timeout_ticks:
                 _unquiesce_all(heard.quiesced)
                 del self._received[node]
             heard.silent_ticks += 1
@@ -135,7 +135,7 @@ class Quiescer:
         """Stops the ticks and Raft heartbeats of an idle leader, and adds it to the heartbeat that all idle groups
         share. It does so only if each follower either has all its entries or is on a node that is down.
         """
-        raft, since_ns = replica.raft, now_ns - self._silent_ticks_max * self._settings.tick_ns
+        raft, since_ns = replica.raft, now_ns - self._silent_ticks_max * self._settings.raft.tick_ns
         if not replica.is_clock_synced or not raft.may_quiesce(since_ns):
             return
         groups_by_follower: dict[ReplicaId, QuiescedLeaders] = {}

@@ -26,12 +26,12 @@ def is_disk_starved(env: Env) -> bool:
     """Returns whether the disk is too full to flush a memtable safely: less than an eighth of
     `storage.disk_free_bytes_min` is free.
     """
-    return env.disk_free() < env.settings.disk_free_bytes_min // 8
+    return env.disk_free() < env.settings.storage.disk_free_bytes_min // 8
 
 
 def usable_bytes(env: Env) -> int:
     """Returns the free disk space in bytes beyond `storage.disk_free_bytes_min`, or 0 if there is none."""
-    return max(0, env.disk_free() - env.settings.disk_free_bytes_min)
+    return max(0, env.disk_free() - env.settings.storage.disk_free_bytes_min)
 
 
 class SpaceGuard:
@@ -69,7 +69,7 @@ class SpaceGuard:
         """Checks the memory, and the disk too if it has just become full: a fast client fills its reserve in a
         second.
         """
-        if not self.disk_low and self._env.disk_free() < self._env.settings.disk_free_bytes_min:
+        if not self.disk_low and self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min:
             self.check_disk()
         else:
             self.check_memory()
@@ -79,7 +79,7 @@ class SpaceGuard:
         it once a second.
         """
         env, log = self._env, self._log
-        free, floor = env.disk_free(), env.settings.disk_free_bytes_min
+        free, floor = env.disk_free(), env.settings.storage.disk_free_bytes_min
         self._disk_starved = f"{free} bytes are free" if is_disk_starved(env) else ""
         # A log that refuses entries only for lack of memory says nothing about the disk.
         low = ("" if log.full_reason == log.starved_reason else log.full_reason) or (
@@ -101,7 +101,7 @@ class SpaceGuard:
         """Returns whether writes may go on although only `free` bytes of the disk are free, which is less than
         `storage.disk_free_bytes_min`, because the databases have enough free pages for them.
         """
-        floor, reusable = self._env.settings.disk_free_bytes_min, 0
+        floor, reusable = self._env.settings.storage.disk_free_bytes_min, 0
         for replica in self._replicas.values():
             with suppress(StateLost):  # The replica meets the same error at its next step.
                 reusable += replica.state.reusable_bytes()

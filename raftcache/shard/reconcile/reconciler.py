@@ -165,13 +165,13 @@ class Reconciler:
                 next_replica = ReplicaId(self._registry.metadata.next_replica)
                 return membership.next_repair_step(shard, raft, own=own, next_replica=next_replica)
             case ReplicaChange():
-                lag_entries_max = self._env.settings.learner_lag_entries_max
+                lag_entries_max = self._env.settings.raft.learner_lag_entries_max
                 now_ms = self._env.clock.wall_ms()
                 return membership.next_step(
                     change, shard.shard, raft, own=own, lag_entries_max=lag_entries_max, now_ms=now_ms
                 )
             case ReplicaCountChange():
-                lag_entries_max = self._env.settings.learner_lag_entries_max
+                lag_entries_max = self._env.settings.raft.learner_lag_entries_max
                 return replica_count.next_step(change, shard.shard, raft, lag_entries_max=lag_entries_max)
             case NewShard():
                 step = split.new_shard_step(shard, raft)

@@ -217,7 +217,7 @@ class ReplicatedDocument(Generic[D]):
         operation = self._store.write_patch(patch, outcome, has_base=self._has_base)
         settings, size = self._env.settings, operation.request_bytes()
         # An entry that does not fit into a frame could never be replicated, and would stop the catalog for good.
-        if size + max(settings.entry_bytes_max, settings.append_bytes_max) > settings.frame_bytes_max:
+        if size + max(settings.raft.entry_bytes_max, settings.raft.append_bytes_max) > settings.limits.frame_bytes_max:
             done(BatchTooLarge(f"this change of the cluster metadata takes {size} bytes: raise limits.frame_bytes_max"))
             return
 

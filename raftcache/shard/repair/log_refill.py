@@ -320,7 +320,7 @@ class LogRefill:
         """Reads one page of entries, from the start of `span`, out of whichever of the log `pieces` holds them. The
         list is empty if none does.
         """
-        return read_span(pieces, span, self._env.settings.committed_bytes_per_ready)
+        return read_span(pieces, span, self._env.settings.raft.committed_bytes_max_per_ready)
 
     def _refill_of(self, replica: Replica) -> _Refill:
         """Returns the state of the replica's attempt to fetch lost log entries, and starts a new attempt if it has

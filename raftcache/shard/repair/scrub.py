@@ -11,7 +11,7 @@ nodes are healthy.
 Rules of this file:
 - a pass is a generator that yields how to schedule its next step. Files are read in a thread, checkpoints in a child
   process, and live records on the event loop;
-- the rate is `scrub_bytes_per_second`, or as much more as it takes to end a pass within `scrub_pass_ns`. Each tick
+- the rate is `scrub_bytes_per_second`, or as much more as it takes to end a pass within `scrub_pass_ms`. Each tick
   grants its part. Unused credit lapses, so there are no bursts;
 - live records take at most `LOOP_PERCENT_MAX` of the event loop's time, even if the pass then ends late;
 - a pass covers only what existed when it began, so it ends under any load;
@@ -69,7 +69,7 @@ VERIFIER_BYTES: Final = 32 << 20
 core at the default rate. A state below 1 MiB needs no process, and is charged in proportion to its size.
 """
 PLANNED_PERCENT: Final = 75
-"""A pass is planned to take this share of `scrub_pass_ns`, in percent. The rest is for waiting and for data
+"""A pass is planned to take this share of `scrub_pass_ms`, in percent. The rest is for waiting and for data
 that grows.
 """
 PLAN_EVERY_TICKS: Final = 100
@@ -111,7 +111,9 @@ class Scrubber:
         self._log_repair = log_repair
         self._files = files
         self._state_repair = state_repair
-        self._bytes_per_tick = -(-env.settings.scrub_bytes_per_second * env.settings.tick_ns // NS_PER_SECOND)
+        self._bytes_per_tick = -(
+            -env.settings.storage.scrub_bytes_per_second * env.settings.raft.tick_ns // NS_PER_SECOND
+        )
         self._credit_ns = 0
         """The time on the event loop that the scrub may still take. It pauses while this is not positive."""
         self._previous_pass_bytes = 0
@@ -137,7 +139,7 @@ class Scrubber:
         if self._env.timers.is_due(PLAN_EVERY_TICKS):
             self._adjust_rate()
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
-        self._credit_ns = min(0, self._credit_ns) + self._env.settings.tick_ns * LOOP_PERCENT_MAX // 100
+        self._credit_ns = min(0, self._credit_ns) + self._env.settings.raft.tick_ns * LOOP_PERCENT_MAX // 100
         if not self._running:
             self._continue()
 
@@ -323,14 +325,16 @@ class Scrubber:
         in time.
         """
         settings = self._env.settings
-        if not settings.scrub_bytes_per_second:
+        if not settings.storage.scrub_bytes_per_second:
             return
         expected = self._log.wal.log_bytes + sum(map(_pass_bytes, self._replicas.values()))
         # The last pass knows what an estimate cannot, such as a log of many small batches.
         needed = (
-            max(expected, self._previous_pass_bytes) * NS_PER_SECOND * 100 // (settings.scrub_pass_ns * PLANNED_PERCENT)
+            max(expected, self._previous_pass_bytes) * 1000 * 100 // (settings.storage.scrub_pass_ms * PLANNED_PERCENT)
         )
-        self._bytes_per_tick = -(-max(settings.scrub_bytes_per_second, needed) * settings.tick_ns // NS_PER_SECOND)
+        self._bytes_per_tick = -(
+            -max(settings.storage.scrub_bytes_per_second, needed) * settings.raft.tick_ns // NS_PER_SECOND
+        )
 
     def _account_read(self, *, records: int, size: int) -> None:
         """Counts a read against the rate limit, by its size or by its number of records, whichever counts more."""

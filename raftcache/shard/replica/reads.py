@@ -69,7 +69,7 @@ class PendingReads:
         go to the next leader.
         """
         self._rounds_max = env.settings.read_rounds_in_flight_max
-        self._backoff_ns = env.settings.election_timeout_ticks * env.settings.tick_ns
+        self._backoff_ns = env.settings.raft.election_timeout_ns
         self._backoff_until_ns = 0
         """Until this time the replica accepts no linearizable reads as a follower, because some have waited
         too long.

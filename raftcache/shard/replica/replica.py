@@ -91,7 +91,7 @@ class Replica:
         self.election = ElectionHistory()
         self.transfer = TransferAttempts()
 
-        self.staleness = Staleness(raft, settings.tick_ns * settings.election_timeout_ticks)
+        self.staleness = Staleness(raft, settings.raft.election_timeout_ns)
         self.clock = ShardClock(0 if machine is None else machine.clock_ms, env.clock.monotonic_ns())
         self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
         self.writes = PendingWrites(env, pending, raft, self.shard, self.clock, self.traces)

@@ -205,7 +205,7 @@ class PendingWrites:
         """Returns whether the first queued write may be proposed now: nothing holds it back (see `WriteGate`), and
         fewer log entries of this term are in flight than `batches_in_flight_max`.
         """
-        current, limit = self._raft.term, self._settings.batches_in_flight_max
+        current, limit = self._raft.term, self._settings.raft.batches_in_flight_max
         return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
         )
@@ -262,7 +262,9 @@ class PendingWrites:
         puts: PutMany | None = None
         size = returned = opened = 0
         epoch = ANY_EPOCH
-        while self._has_next() and size < settings.entry_bytes_max and len(batch) < settings.entry_commands_max:
+        while (
+            self._has_next() and size < settings.raft.entry_bytes_max and len(batch) < settings.raft.entry_commands_max
+        ):
             if returned >= REPLY_BYTES_PER_ENTRY:
                 break
             request = self._queue.popleft()

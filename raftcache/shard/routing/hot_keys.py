@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
+from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.shard.request import ReplySink, Request, Submitter
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.operations import KeyOperation, Operation, PutMany, Transaction
 from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, OptimisticCommit

@@ -33,7 +33,7 @@ class InternalProposals:
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, pending: PendingRequests) -> None:
         self._clock = env.clock
-        self._timeout_ns = env.settings.leader_timeout_ns
+        self._timeout_ns = env.settings.limits.leader_timeout_ns
         self._registry = registry
         self._ready_queue = ready_queue
         self._pending = pending

@@ -99,8 +99,8 @@ class Router:
         pending: PendingRequests,
     ) -> None:
         self._settings = env.settings
-        self._value_bytes_max = env.limits.value_bytes_max
-        self._forward_bytes_max = min(FORWARD_BYTES_MAX, self._settings.frame_bytes_max // 2)
+        self._value_bytes_max = env.settings.limits.value_bytes_max
+        self._forward_bytes_max = min(FORWARD_BYTES_MAX, self._settings.limits.frame_bytes_max // 2)
         self._clock = env.clock
         self._network = env.network
         self._rpc = env.rpc
@@ -144,12 +144,12 @@ class Router:
         `Overloaded` if too many are in flight.
         """
         pending, settings, value_bytes_max = self._pending, self._settings, self._value_bytes_max
-        requests_max, bytes_max = settings.in_flight_requests_max, settings.in_flight_bytes_max
+        requests_max, bytes_max = settings.limits.in_flight_requests_max, settings.limits.in_flight_bytes_max
         feature_level = self._registry.metadata.feature_level
         behind = feature_level < NEWEST  # Else nothing that this release knows is too new.
         restoring, namespaces_epoch = self._registry.restoring, self._registry.metadata.namespaces.epoch
         now_ns = self._clock.monotonic_ns()
-        give_up_ns = now_ns + settings.leader_timeout_ns
+        give_up_ns = now_ns + settings.limits.leader_timeout_ns
         taken = []
         for request in requests:
             operation = request.operation
@@ -189,8 +189,8 @@ class Router:
         settings = self._settings
         return Overloaded(
             f"this node has {len(self._pending) - 1} requests of {self._pending.bytes} bytes in flight; "
-            f"limits.in_flight_requests_max is {settings.in_flight_requests_max}, "
-            f"limits.in_flight_bytes_max is {settings.in_flight_bytes_max}: retry later"
+            f"limits.in_flight_requests_max is {settings.limits.in_flight_requests_max}, "
+            f"limits.in_flight_bytes_max is {settings.limits.in_flight_bytes_max}: retry later"
         )
 
     # --- Routing ------------------------------------------------------------------------------------------------------
@@ -254,7 +254,7 @@ class Router:
         report the session as expired, and leave the write's outcome unknown. The write waits for at most half of
         `limits.leader_timeout_ms`, because its session may belong to another cluster.
         """
-        give_up_ns = request.retry_until_ns - self._settings.leader_timeout_ns // 2
+        give_up_ns = request.retry_until_ns - self._settings.limits.leader_timeout_ns // 2
         return shard >= self._registry.metadata.next_shard and self._clock.monotonic_ns() < give_up_ns
 
     def _route_to_leader(self, shard: ShardId, waiting: list[Request], now_ns: int) -> None:

@@ -76,7 +76,7 @@ class SplitContext:
 
     def send(self, child: ShardId, operation: Operation, done: Callable[[Result | RaftCacheError], None]) -> None:
         """Sends a write to the leader of the shard `child`, on whichever node. `done` gets its result or an error."""
-        deadline_ns = self.env.clock.monotonic_ns() + self.env.settings.leader_timeout_ns
+        deadline_ns = self.env.clock.monotonic_ns() + self.env.settings.limits.leader_timeout_ns
         request = Request(None, operation, SHARD_WIDE, deadline_ns, shard=child)
         self.router.submit([request], CallbackSink(lambda reply: done(reply.result)))
 
@@ -105,7 +105,9 @@ class ShardCopy:
         self._clock = context.env.clock
         self._machine = machine
         self._batch_bytes = context.env.settings.split_batch_bytes
-        self._command_bytes_max = max(context.env.settings.entry_bytes_max, context.env.settings.append_bytes_max)
+        self._command_bytes_max = max(
+            context.env.settings.raft.entry_bytes_max, context.env.settings.raft.append_bytes_max
+        )
         """The cost at which any batch ends. A frame between nodes has room for this much and the largest record."""
         self._term = replica.raft.term
         self._tracker = CopyTracker()
@@ -261,7 +263,7 @@ class ShardCopy:
             self._due_bytes = max(0, self._due_bytes - size - count * RECORD_COST_BYTES)
         elif rate := self._bytes_per_second:
             # A paced copy is resumed only at a tick, so it may make up for one.
-            since_ns = max(self._paced_until_ns, now_ns - self._context.env.settings.tick_ns)
+            since_ns = max(self._paced_until_ns, now_ns - self._context.env.settings.raft.tick_ns)
             self._paced_until_ns = since_ns + size * NS_PER_SECOND // rate
 
     # --- The last step ------------------------------------------------------------------------------------------------

@@ -228,4 +228,4 @@ class BackupCopies:
         """Returns the disk space that temporary copies for backups may still take; it is negative if they must be
         dropped. It leaves twice `disk_free_bytes_min` free, so that they give way well before the node refuses writes.
         """
-        return self._env.disk_free() - 2 * self._env.settings.disk_free_bytes_min
+        return self._env.disk_free() - 2 * self._env.settings.storage.disk_free_bytes_min

@@ -127,7 +127,10 @@ class Checkpointer:
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
             self._requested = {key: None for key in self._requested if key in self._replicas}
             self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._timers.now}
-        if self._timers.is_due(FULL_DISK_EVERY_TICKS) and self._env.disk_free() < self._settings.disk_free_bytes_min:
+        if (
+            self._timers.is_due(FULL_DISK_EVERY_TICKS)
+            and self._env.disk_free() < self._settings.storage.disk_free_bytes_min
+        ):
             self._requested |= {key: None for key, each in self._replicas.items() if _applied_since_checkpoint(each)}
         self._begin_next()
         self._sync_next()
@@ -201,7 +204,7 @@ class Checkpointer:
             FLUSH_BYTES_FACTOR * machine.write_back.unstored_bytes, state_bytes + 2 * machine.write_back.unstored_bytes
         )
         return max(
-            replica.checkpoint_log_bytes / min(settings.log_bytes_per_checkpoint, self._log_share_bytes(2)),
+            replica.checkpoint_log_bytes / min(settings.storage.log_bytes_per_checkpoint, self._log_share_bytes(2)),
             pinned / max(settings.pinned_bytes_min, state_bytes // PINNED_DIVISOR),
             (pinned + flush_bytes) / max(LOW_SPACE_BYTES_MIN, space_bytes),
             float(replica.state.wants_checkpoint()),
@@ -218,7 +221,7 @@ class Checkpointer:
         """Returns whether the write-ahead log exceeds `log_bytes_max`, not counting segments that can already be
         deleted.
         """
-        wal, bytes_max = self._wal, self._settings.log_bytes_max
+        wal, bytes_max = self._wal, self._settings.storage.log_bytes_max
         return wal.log_bytes > bytes_max and wal.bytes_needed() > bytes_max
 
     def _oldest_segment_owner(self) -> Replica | None:
@@ -234,7 +237,7 @@ class Checkpointer:
         """Returns one replica's equal share of the size limit of the write-ahead log, which all replicas on this node
         use together, divided by `part`.
         """
-        return max(1, self._settings.log_bytes_max // (part * max(1, len(self._replicas))))
+        return max(1, self._settings.storage.log_bytes_max // (part * max(1, len(self._replicas))))
 
     # --- Taking it ----------------------------------------------------------------------------------------------------
 
@@ -341,7 +344,7 @@ class Checkpointer:
             return
         compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
         if not self._log_exceeds_limit():
-            trailing = min(self._settings.trailing_log_bytes, self._log_share_bytes(4))
+            trailing = min(self._settings.storage.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)
         if compact_to >= replica.log.first_index():
             self._compactor.on_log_compacted(replica, compact_to)
@@ -352,9 +355,9 @@ class Checkpointer:
         need none, or if there is no space to keep entries for them.
         """
         settings, last = self._settings, replica.log.last_index()
-        if self._wal.log_bytes > CATCH_UP_LOG_FACTOR * settings.log_bytes_max:
+        if self._wal.log_bytes > CATCH_UP_LOG_FACTOR * settings.storage.log_bytes_max:
             return last
-        if self._log_exceeds_limit() and self._env.disk_free() < 2 * settings.disk_free_bytes_min:
+        if self._log_exceeds_limit() and self._env.disk_free() < 2 * settings.storage.disk_free_bytes_min:
             # Compact now, before the node has to refuse writes.
             return last
         return min(

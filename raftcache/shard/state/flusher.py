@@ -151,7 +151,7 @@ class Flusher:
         self._unstored_bytes += grown
         if self._storing:
             self._owed_bytes += max(0, 2 * grown)
-        elif self._unstored_bytes >= self._env.settings.memtable_bytes:
+        elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             self._store(self._with_largest_memtable())
         if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or _has_emptied_range(machine):
             self._store(replica)
@@ -260,7 +260,7 @@ class Flusher:
             self._owed_bytes = 0
         if _has_emptied_range(machine):
             machine.write_back.begin_storing()
-        elif self._unstored_bytes >= self._env.settings.memtable_bytes:
+        elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             # While the queue is not empty, `on_applied` leaves it to the slices to bound the memory.
             largest = self._with_largest_memtable()
             if largest is replica:

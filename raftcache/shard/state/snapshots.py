@@ -122,7 +122,7 @@ class SnapshotTransfers:
         snapshot = ready.snapshot
         assert snapshot is not None, "only called with a snapshot"
         replica.writes.fail_proposals(snapshot.index, "a snapshot replaced the log")
-        machine = StateMachine(replica.state.install(snapshot), self._env.limits)
+        machine = StateMachine(replica.state.install(snapshot), self._env.settings.limits)
         assert machine.applied_index == snapshot.index, (
             f"snapshot {snapshot.index} holds the state at {machine.applied_index}"
         )
@@ -148,7 +148,7 @@ class SnapshotTransfers:
         if outgoing is not None and not outgoing.receivers and not self._is_usable(outgoing):
             self._drop(outgoing)
             outgoing = None
-        busy = sum(len(each.receivers) for each in self._outgoing.values()) >= self._env.settings.snapshots_out_max
+        busy = sum(len(each.receivers) for each in self._outgoing.values()) >= self._env.settings.raft.snapshots_out_max
         waits = self._env.timers.now < self._not_before.get(key, 0)
         if checkpoint is None or busy or waits or self._registry.node_of(message.to) is None:
             replica.raft.report_snapshot(message.to, False)

@@ -176,14 +176,14 @@ class WatchHistories:
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         settings = env.settings
-        self.silence_ns = settings.tick_ns * settings.election_timeout_ticks
+        self.silence_ns = settings.raft.election_timeout_ns
         """The election timeout. After this long without hearing from a leader, another leader may be accepting writes
         that this node does not know of.
         """
         self.held_bytes = 0
         self.grown: dict[ShardId, int] = {}
         """For each shard, the number of new changes plus one for each KiB of them. `WatchHub` empties it."""
-        self._bytes_max = settings.watch_history_bytes
+        self._bytes_max = settings.storage.watch_history_bytes
         self._clock = env.clock
         self._registry = registry
         self._by_shard: dict[ShardId, WatchHistory] = {}

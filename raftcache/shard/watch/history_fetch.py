@@ -227,7 +227,7 @@ class HistoryFetcher:
         else:
             page = history.page(request.after, through_max=request.through, pages=PAGES_PER_RESPONSE)
             data = _encode(page.within(request.ranges).changes if is_ancestor else page.changes)
-            piece = data[request.offset : request.offset + self._settings.frame_bytes_max // 2]
+            piece = data[request.offset : request.offset + self._settings.limits.frame_bytes_max // 2]
             respond(HistoryPiece(page.through, 0 if is_ancestor else self._histories.age_ns(shard), len(data), piece))
 
     # --- Commits without delay ----------------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ class WatchHub:
         """
         self._clock = env.clock
         self._observer = env.observer
-        self._timeout_ns = env.settings.leader_timeout_ns
+        self._timeout_ns = env.settings.limits.leader_timeout_ns
         self._registry = registry
         self._ready_queue = ready_queue
         self._submit = submit

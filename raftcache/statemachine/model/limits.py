@@ -9,8 +9,16 @@ Rules of this file:
   Changing those settings affects only shards that are created later.
 """
 
-from dataclasses import dataclass
+from dataclasses import fields
 
+from raftcache.config.settings import (
+    KEY_BYTES_CEILING,
+    TRANSACTION_BYTES_CEILING,
+    TRANSACTION_OPERATIONS_CEILING,
+    VALUE_BYTES_CEILING,
+    LimitsSection,
+    setting_of,
+)
 from raftcache.errors import ConfigError, InvalidRequest, KeyTooLong, ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import (
@@ -20,22 +28,9 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
-KEY_BYTES_CEILING = 64 << 10
-"""The longest key that can be stored. Finding its slot and its record takes half a millisecond."""
 ASKED_KEY_BYTES_MAX = 1 << 20
 """The longest key that a read or a delete may name. Even a key that cannot exist has to be hashed to find its shard,
 which takes 4 ms at this length.
-"""
-VALUE_BYTES_CEILING = 16 << 20
-"""The largest value that the format allows.
-
-A value is written in one piece, so a larger one would stall the event loop.
-"""
-TRANSACTION_OPERATIONS_CEILING = 1024
-TRANSACTION_BYTES_CEILING = 32 << 20
-"""The largest transaction that the format allows.
-
-It is twice the largest value, so one compare-and-write always fits.
 """
 TRANSACTION_REPLY_BYTES_CEILING = 32 << 20
 """The most bytes of values in the results of one transaction.
@@ -52,8 +47,6 @@ MAINTENANCE_RECORD_BYTES_MAX = 8 << 20
 
 The leader proposes the rest again.
 """
-SESSION_REPLY_BYTES_CEILING = 32 << 20
-"""The most bytes of cached replies in one session, which is stored as one record. The last reply may exceed it."""
 
 INTEGER_MIN = -(1 << 63)
 INTEGER_MAX = (1 << 63) - 1
@@ -63,80 +56,25 @@ SHOWN_BYTES = 64
 """How many bytes of a key an error message shows."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KvLimits:
-    """The configured size limits of keys, values, transactions, scans and sessions. Sizes are in bytes."""
+def session_limits_of(stored: dict[str, int]) -> LimitsSection:
+    """Returns the default limits with the session limits that the cluster metadata has `stored`.
 
-    key_bytes_max: int = KEY_BYTES_CEILING
-    value_bytes_max: int = 1 << 20
-    """The largest value.
-
-    The default of 1 MiB takes 100 ms on a 100 Mbit/s link, which is the shortest useful election timeout.
+    Raises: `ConfigError` if one is out of range, or if one session may cache more reply bytes than all together.
     """
-    transaction_operations_max: int = 128
-    """The most conditions of a transaction, and the most operations in each branch.
-
-    It matches etcd's `--max-txn-ops`.
-    """
-    transaction_bytes_max: int = 4 << 20
-    """The most bytes of keys and values in one transaction, counting both branches and the conditions."""
-    scan_entries_max: int = 4096
-    """The most entries in one page of a scan.
-
-    At about 1.5 us each, a full page blocks the event loop for about 6 ms.
-    """
-    scan_bytes_max: int = 4 << 20
-    """The most bytes of keys and values in one page of a scan. The first entry of a page may exceed it."""
-    collection_page_bytes: int = 900
-    """The size at which a page of a hash, list or other collection is split.
-
-    With their keys, four such pages fill a page of LMDB.
-    """
-    session_window: int = 1024
-    """How many sequence numbers a session may have in flight, counted from its first unacknowledged one."""
-    session_reply_bytes_max: int = 1 << 20
-    """The bytes of cached replies at which a session's new commands are refused. The last reply may exceed it."""
-    session_reply_bytes_total_max: int = 32 << 20
-    """The most bytes of cached replies in all sessions of a shard.
-
-    Beyond it the user with the most such bytes loses the least recently used sessions.
-    """
-    sessions_max: int = 10_000
-    """The most sessions of a shard, at about 1 KiB of memory each.
-
-    Beyond it the user with the most sessions loses the least recently used one.
-    """
-
-    def __post_init__(self) -> None:
-        """Raises `ConfigError` if a limit is out of range, or if one session may cache more reply bytes than all
-        sessions together.
-        """
-        ceilings = {
-            "key_bytes_max": KEY_BYTES_CEILING,
-            "value_bytes_max": VALUE_BYTES_CEILING,
-            "transaction_operations_max": TRANSACTION_OPERATIONS_CEILING,
-            "transaction_bytes_max": TRANSACTION_BYTES_CEILING,
-            "scan_entries_max": 1 << 20,
-            "scan_bytes_max": 64 << 20,
-            "collection_page_bytes": 64 << 10,
-            "session_window": 1 << 16,
-            "session_reply_bytes_max": SESSION_REPLY_BYTES_CEILING,
-            "session_reply_bytes_total_max": 1 << 32,
-            "sessions_max": 1 << 24,
-        }
-        for name, ceiling in ceilings.items():
-            value = getattr(self, name)
-            if not 1 <= value <= ceiling:
-                raise ConfigError(f"limits.{name} is {value}; it must lie in [1, {ceiling}]")
-        if self.session_reply_bytes_max > self.session_reply_bytes_total_max:
-            raise ConfigError(
-                f"limits.session_reply_bytes_max is {self.session_reply_bytes_max}, which is more than the "
-                f"{self.session_reply_bytes_total_max} of limits.session_reply_bytes_total_max: one session could push "
-                f"out all others"
-            )
+    limits = LimitsSection(**stored)
+    for item in fields(limits):
+        setting, value = setting_of(item), getattr(limits, item.name)
+        if not setting.lo <= value <= setting.hi:
+            raise ConfigError(f"limits.{item.name} is {value}; it must lie in [{setting.lo}, {setting.hi}]")
+    if limits.session_reply_bytes_max > limits.session_reply_bytes_total_max:
+        raise ConfigError(
+            f"one session may cache {limits.session_reply_bytes_max} bytes of replies, which is more than the "
+            f"{limits.session_reply_bytes_total_max} of all together: it could push out all others"
+        )
+    return limits
 
 
-CEILINGS = KvLimits(
+CEILINGS = LimitsSection(
     key_bytes_max=KEY_BYTES_CEILING,
     value_bytes_max=VALUE_BYTES_CEILING,
     transaction_operations_max=TRANSACTION_OPERATIONS_CEILING,
@@ -161,7 +99,7 @@ def describe_key(key: bytes) -> str:
     return repr(key) if len(key) <= SHOWN_BYTES else f"{key[:SHOWN_BYTES]!r}... ({len(key)} bytes)"
 
 
-def check_key(key: bytes, limits: KvLimits) -> None:
+def check_key(key: bytes, limits: LimitsSection) -> None:
     """Checks a key that may be created. Raises: `InvalidRequest` if it is empty, `KeyTooLong` beyond the limit."""
     if not key:
         raise InvalidRequest("the key is empty; keys have at least one byte")
@@ -186,7 +124,7 @@ def check_asked_key(key: bytes) -> None:
         )
 
 
-def check_value(value: bytes, limits: KvLimits) -> None:
+def check_value(value: bytes, limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if `value` exceeds the limit."""
     if len(value) > limits.value_bytes_max:
         raise ValueTooLarge(
@@ -196,7 +134,7 @@ def check_value(value: bytes, limits: KvLimits) -> None:
         )
 
 
-def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
+def all_fit(keys: list[bytes], values: list[bytes], limits: LimitsSection) -> bool:
     """Returns whether all `keys` are non-empty, and all keys and values are within the size limits."""
     key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
     return all(0 < len(key) <= key_bytes_max for key in keys) and all(len(value) <= value_bytes_max for value in values)

@@ -7,10 +7,10 @@ from operator import eq, gt, lt, ne
 from struct import Struct
 from typing import Any, Final, assert_never
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.formats import MalformedBytes
 from raftcache.statemachine.model.limits import (
-    KvLimits,
     check_asked_key,
     check_integer,
     check_value,
@@ -84,7 +84,7 @@ class Condition:
     number: int = 0
     value: bytes = b""
 
-    def check(self, limits: KvLimits) -> None:
+    def check(self, limits: LimitsSection) -> None:
         """Raises `InvalidRequest` if the condition is malformed or exceeds the limits."""
         check_asked_key(self.key)
         check_value(self.value, limits)
@@ -171,7 +171,7 @@ class ConditionalWrite(KeyOperation):
         own = KeyOperation.accesses(self)
         return [*own, *guard_accesses(self.conditions, self.namespace)] if self.conditions else own
 
-    def check_conditions(self, limits: KvLimits) -> None:
+    def check_conditions(self, limits: LimitsSection) -> None:
         """Raises `InvalidRequest` if there are too many conditions, or if one is invalid or names another key."""
         count, items_max = len(self.conditions), limits.transaction_operations_max
         if count > items_max:

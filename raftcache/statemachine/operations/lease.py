@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, ValueTooLarge
 from raftcache.ids import NO_USER, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
@@ -21,7 +22,7 @@ from raftcache.statemachine.model.lease_records import (
     lock_key,
     slot_of_lease,
 )
-from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
+from raftcache.statemachine.model.limits import check_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Requester
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
@@ -93,7 +94,7 @@ class _LeaseIdOperation(LeaseOperation):
         """
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the lease id, and returns the slot that is encoded in it. Raises: `InvalidRequest`."""
         return slot_of_lease(self.lease)
 
@@ -111,7 +112,7 @@ class GrantLease(LeaseOperation):
     namespace: int = DEFAULT_NAMESPACE
     requester: Requester = ANONYMOUS
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the new lease's TTL and the key that decides its slot, and returns that slot.
 
         Raises: `InvalidRequest`.
@@ -271,7 +272,7 @@ class Lock(LeaseOperation):
     namespace: int = DEFAULT_NAMESPACE
     requester: Requester = ANONYMOUS
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the lock's name and the TTL and value of the caller's lease, and returns the slot of the name.
 
         Raises: `InvalidRequest`.
@@ -366,7 +367,7 @@ class ObserveLock(LeaseOperation):
         """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the lock's name, checks that any given lease lies in the same slot, and returns that slot.
 
         Raises: `InvalidRequest`.

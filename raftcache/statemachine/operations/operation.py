@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.feature_level import BASE
 from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_key, check_namespace
+from raftcache.statemachine.model.limits import check_asked_key, check_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import GetResult, IncrementResult, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
@@ -81,7 +82,7 @@ class Operation:
         """
         return BASE
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the operation, and returns the slot of its keys, or `SHARD_WIDE` if it concerns a whole shard.
 
         Gateways pass their configured `limits`, and the state machine passes `CEILINGS`. `internal` marks a request of
@@ -168,7 +169,7 @@ class KeyOperation(Operation):
         """
         return True
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the operation's key and namespace, and returns the key's slot.
 
         Subclasses with further arguments override it.
@@ -177,7 +178,7 @@ class KeyOperation(Operation):
         """
         return self.check_key(limits, internal=internal)
 
-    def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
+    def check_key(self, limits: LimitsSection, *, internal: bool) -> Slot:
         """Validates the operation's key and namespace, and returns the key's slot, or `SHARD_WIDE` in the system
         namespace. The limit on keys holds only for an operation that may create its key.
 

@@ -14,11 +14,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_namespace, limit_metadata
+from raftcache.statemachine.model.limits import check_asked_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
@@ -90,7 +91,7 @@ class OptimisticCommit(Operation):
     tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
     """
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the commit's size and keys, and returns its slot.
 
         All keys must lie in that slot, and each may be changed only once and without conditions. No two replies

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
 from raftcache.feature_level import BASE
 from raftcache.formats import MalformedBytes
@@ -11,7 +12,6 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import (
     TRANSACTION_REPLY_BYTES_CEILING,
-    KvLimits,
     check_namespace,
     describe_key,
     limit_metadata,
@@ -63,7 +63,7 @@ class Transaction(Operation):
         """
         return max([operation.feature_level() for operation in self.then + self.otherwise], default=BASE)
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the conditions, both branches and the total size against `limits`, and returns the slot in which
         all keys lie.
 
@@ -106,7 +106,7 @@ class Transaction(Operation):
         return next(iter(key_by_slot))
 
     def _check_branch(
-        self, branch: Sequence[KeyOperation], key_by_slot: dict[Slot, bytes], limits: KvLimits, *, internal: bool
+        self, branch: Sequence[KeyOperation], key_by_slot: dict[Slot, bytes], limits: LimitsSection, *, internal: bool
     ) -> int:
         """Validates the operations of one branch, and returns the bytes of their keys and values.
 

@@ -20,6 +20,7 @@ from typing import Final
 
 from xxhash import xxh3_64_digest
 
+from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
@@ -76,7 +77,7 @@ from raftcache.statemachine.model.lease_records import (
     with_member,
     without_member,
 )
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, MAINTENANCE_RECORD_BYTES_MAX
+from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import Failure, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, slot_in, slots_in

@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final, Self
 from msgspec import Meta
 from xxhash import xxh3_64_digest
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
 from raftcache.formats import U32, U64, MalformedBytes, Unsigned, Unsigned32, VersionedFormat
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
@@ -28,7 +29,6 @@ from raftcache.statemachine.model.layout import (
     seal,
     unseal,
 )
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.namespaces import NamespaceStats, QuotaAllocation
@@ -195,7 +195,7 @@ class SessionLimits(MetaRecord):
     sessions_max: U32
 
     @staticmethod
-    def of(limits: KvLimits) -> "SessionLimits":
+    def of(limits: LimitsSection) -> "SessionLimits":
         """Returns those of a node's configured `limits` that concern client sessions, for storing them in a new
         shard.
         """

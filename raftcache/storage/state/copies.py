@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from raftcache.config.settings import StorageSection
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.backup.state_copy import COPY_BYTES_PER_SECOND_MIN, BackupCopy
@@ -32,7 +33,7 @@ class StateConfig:
 
     A low limit is costly, because the database cannot reuse its pages while a copy runs.
     """
-    free_bytes_min: int = 256 << 20
+    free_bytes_min: int = StorageSection().disk_free_bytes_min
     """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
 
 

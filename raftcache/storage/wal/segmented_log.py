@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
+from raftcache.config.settings import StorageSection
 from raftcache.errors import StorageFull
 from raftcache.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import Disk
@@ -58,10 +59,8 @@ SMALL_SEGMENTS = 8
 class WalConfig:
     """The size limits of the write-ahead log, in bytes."""
 
-    segment_bytes: int = 16 << 20
-    """The size of a segment file; etcd uses 64 MB. Zero-filling one takes 10 to 20 ms, and at 100 MB/s it lasts 160
-    ms.
-    """
+    segment_bytes: int = StorageSection().segment_bytes
+    """The size of a segment file. Zero-filling one takes about a millisecond for each MiB."""
     batch_bytes_max: int = 4 << 20
     """The largest batch. A larger write is split into several batches, but a single entry is never split."""
     cache_bytes_max: int = 16 << 20

@@ -61,7 +61,7 @@ def test_a_fresh_successor_needs_space_for_the_measured_shards() -> None:
     nodes[3].crash()
     nodes[1].replica().space.state_bytes = 100 * MIB
     fresh = nodes.add()
-    fresh.disk_free = nodes.settings.disk_free_bytes_min + 200 * MIB
+    fresh.disk_free = nodes.settings.storage.disk_free_bytes_min + 200 * MIB
     with pytest.raises(PreconditionFailed, match="shard 1, which take 200 MiB"):
         administer(nodes, nodes[1].administration.node_replace([C], fresh.address))
 

@@ -69,7 +69,7 @@ def test_cancel_stops_the_command(begun: ClusterMetadata) -> None:
 
 def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
     """A restarted node that already knows its leaders is not ready until it has caught up."""
-    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_us=-1)
     late = nodes[3]
     nodes.lead()
     nodes.away(late)

@@ -8,17 +8,17 @@ import pytest
 
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import restore
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
-from tests.framework.gateway.redis_servers import BOTH_KINDS, LIMITS, LONG_DEADLINE, RedisServers
+from tests.framework.gateway.redis_servers import BOTH_KINDS, LONG_DEADLINE, RedisServers
 from tests.framework.statemachine.collections import check_pages
 
-SMALL = replace(KvLimits(), collection_page_bytes=128, value_bytes_max=2000), LIMITS[1]
+SMALL = LimitsSection(collection_page_bytes=128, value_bytes_max=2000)
 FIELDS = {b"field%d" % number: b"value%d" % number for number in range(60)} | {b"f" * 2000: b"v" * 2000}
 """Enough for several levels of pages, of which one exceeds the limit on values."""
 PAIRS = [word for pair in FIELDS.items() for word in pair]
@@ -105,7 +105,7 @@ def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
     archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
     new = RedisServers(1, shards=1)
     node = new.nodes[1].administration.backups._node
-    monkeypatch.setattr(node, "env", replace(node.env, limits=SMALL[0]))
+    monkeypatch.setattr(node, "env", replace(node.env, settings=replace(node.env.settings, limits=SMALL)))
     requests: list[Any] = []
     serve_admin_calls(new, monkeypatch, requests.append)
     said = run("backup", "restore", str(tmp_path)).stderr

@@ -119,7 +119,7 @@ def test_a_lagging_loop_loses_its_leadership_unless_work_causes_it(busy: bool) -
     slow = nodes.make_leader(nodes[2])
     slow.busy = busy
     for _ in range(120):
-        slow.clock.advance_ns(nodes.settings.tick_ns)
+        slow.clock.advance_ns(nodes.settings.raft.tick_ns)
         nodes.tick()
     assert busy == slow.leads()
 
@@ -242,7 +242,7 @@ def test_balance_waits_while_a_job_of_an_operator_is_open() -> None:
 @pytest.mark.parametrize("by_operator", [False, True])
 def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> None:
     """Healing and decommission choose another target if the first one responds but its disk hangs."""
-    nodes = cluster("heal.after 1s", "balance off", spares=2, sync_inline_below_ns=-1)
+    nodes = cluster("heal.after 1s", "balance off", spares=2, sync_inline_below_us=-1)
     nodes[4].scheduler.hold = True
     if by_operator:
         administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
@@ -258,7 +258,7 @@ def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ..
     """A decommission chooses a nearly full node last, although it has the fewest replicas."""
     nodes = cluster("balance off", "heal.after 1s", spares=2)
     for node in nearly_full:
-        nodes[node].disk_free = nodes.settings.disk_free_bytes_min + MIB
+        nodes[node].disk_free = nodes.settings.storage.disk_free_bytes_min + MIB
     nodes.tick(10)
     administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
     nodes.until(lambda: 3 not in nodes[1].engine.metadata.nodes, "the decommission")

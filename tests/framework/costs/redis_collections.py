@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 
+from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.collections.collection import EncodedCollection
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.stream import EntryStream
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import ValueType
 from tests.framework.costs.redis_commands import (
     TEMPLATES,
@@ -195,7 +195,7 @@ def _command_of(line: str, stored: Stored, repeats: int, offset: int = 0) -> Com
 def encoded_collection(stored: Stored) -> EncodedCollection:
     """Returns the root and the pages of a collection."""
     value_type = TYPES[stored.key]
-    collection = StoredCollection(value_type, KvLimits().collection_page_bytes).open()
+    collection = StoredCollection(value_type, LimitsSection().collection_page_bytes).open()
     for number in stored.numbers():
         element = stored.element(number)
         if value_type is ValueType.LIST:

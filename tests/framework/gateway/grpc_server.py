@@ -9,21 +9,21 @@ from typing import Any
 import grpc
 
 from raftcache.clock import SystemClock
+from raftcache.config.settings import Config, GrpcSection, LimitsSection
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES, build_handlers
-from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener, ServedConnection
+from raftcache.gateway.listener import ClientLimiter, ClientListener, ServedConnection
 from raftcache.net.tls import ClientPortTls
 from raftcache.server.listeners import ProtocolServer, build_grpc_server
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.auth import AuthBench
 from tests.framework.gateway.memory_node import MemoryAdministration, MemoryNode
 
+BATCH_OPERATIONS_MAX = 50
 SETTINGS = GatewaySettings(
-    batch_operations_max=50,
-    batch_bytes_max=256 << 10,
     pipeline_batches_max=4,
     pipeline_operations_max=100,
     pipeline_bytes_max=1 << 20,
@@ -39,7 +39,9 @@ class ServerHarness:
 
     kind: str = "http2"
     """The server implementation, as in the setting `grpc.server`."""
-    limits: ClientLimits = field(default_factory=ClientLimits)
+    limits: LimitsSection = field(default_factory=LimitsSection)
+    grpc_settings: GrpcSection = field(default_factory=GrpcSection)
+    descriptors_max: int = 1 << 30
     node: MemoryNode = field(default_factory=lambda: MemoryNode(clock=SystemClock()))
     auth: AuthBench | None = None
     """The users and roles by which `node` is served. None: access control is off."""
@@ -55,14 +57,18 @@ class ServerHarness:
     def __post_init__(self) -> None:
         self.health = HealthService(SERVICES)
         self.clients = ClientLimiter(
-            self.limits,
+            Config(limits=self.limits, grpc=self.grpc_settings),
             self.node.clock,
             on_ended=lambda method, code, took_ns: self.ended.append((method, code)),
             on_refused=lambda *what: self.refused.append(what),
             on_bug=self.bugs.append,
+            descriptors_max=self.descriptors_max,
         )
         self.handlers = build_handlers(
-            self.gateway or self.node.gateway(SETTINGS, self.auth),
+            self.gateway
+            or self.node.gateway(
+                SETTINGS, self.auth, batch_operations_max=BATCH_OPERATIONS_MAX, batch_bytes_max=256 << 10
+            ),
             self.administration,
             self.health,
             self.node.watches,

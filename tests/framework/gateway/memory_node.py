@@ -5,6 +5,7 @@ It replies at once. If `hold` is set, it replies only on `release`, so that a te
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
@@ -12,6 +13,7 @@ from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.catalog.metadata import split_slots
 from raftcache.catalog.namespaces import initial_namespaces
 from raftcache.clock import Clock
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable, WrongShard, error_from_reason
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway, GatewaySettings
@@ -25,7 +27,6 @@ from raftcache.shard.request import Consistency, Reply, ReplySink, Request
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Command, Failure, PutMany, Result
 from raftcache.statemachine.tables.meta import ShardPhase
@@ -47,10 +48,10 @@ class MemoryNode:
     from 1.
     """
 
-    def __init__(self, *, shards: int = 3, clock: Clock | None = None, limits: KvLimits | None = None) -> None:
+    def __init__(self, *, shards: int = 3, clock: Clock | None = None, limits: LimitsSection | None = None) -> None:
         self.namespaces = initial_namespaces()
         self.clock = clock or ManualClock(monotonic_ns=1_000_000_000)
-        self.limits = limits or KvLimits()
+        self.limits = limits or LimitsSection()
         self.owners = {ShardId(number): pair for number, pair in enumerate(split_slots(shards), 1)}
         """The range of slots of each shard in the node's shard map."""
         self.machines = {shard: self._new_machine(shard, (pair,)) for shard, pair in self.owners.items()}
@@ -208,10 +209,14 @@ class MemoryNode:
         """Raises `Unavailable`, because this node has no leaders that could recall copies."""
         raise Unavailable("this node gives out no copies")
 
-    def gateway(self, settings: GatewaySettings | None = None, auth: AuthBench | None = None) -> Gateway:
-        """Returns a new gateway over this node, with the users and roles of `auth` or without access control."""
+    def gateway(self, settings: GatewaySettings | None = None, auth: AuthBench | None = None, **limits: int) -> Gateway:
+        """Returns a new gateway over this node, with the users and roles of `auth` or without access control.
+        `limits` override those of the node.
+        """
         authorizer = standalone_authorizer() if auth is None else auth.authorizer
-        return Gateway(self, self, self.clock, self.limits, settings or GatewaySettings(), authorizer)
+        return Gateway(
+            self, self, self.clock, replace(self.limits, **limits), settings or GatewaySettings(), authorizer
+        )
 
 
 @contextmanager

@@ -10,8 +10,6 @@ from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import MemoryNode, call_of
 
 SETTINGS = GatewaySettings(
-    batch_operations_max=10,
-    batch_bytes_max=10_000,
     pipeline_batches_max=3,
     pipeline_operations_max=20,
     pipeline_bytes_max=20_000,
@@ -35,9 +33,9 @@ class Client:
         self.resumed = 0
         self.reads = True
         """Whether the client reads its responses. If not, they count as unsent."""
-        self.stream: PipelineStream = KvService(gateway or node.gateway(SETTINGS)).open(
-            call_of("Pipeline", b"", deadline_ns=deadline_ns, login=login), self
-        )
+        self.stream: PipelineStream = KvService(
+            gateway or node.gateway(SETTINGS, batch_operations_max=10, batch_bytes_max=10_000)
+        ).open(call_of("Pipeline", b"", deadline_ns=deadline_ns, login=login), self)
 
     def send(self, messages: list[bytes]) -> None:
         assert not self.ends, "nothing is sent behind the end"

@@ -6,13 +6,12 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.model.collection_records import GARBAGE
-from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.gateway.redis_servers import RedisServers, Words, packed
 from tests.framework.statemachine.collections import check_pages
 
-TINY_PAGES = KvLimits(collection_page_bytes=64), GatewaySettings()
+TINY_PAGES = LimitsSection(collection_page_bytes=64)
 """Limits with which the trees of collections split and merge after a few elements."""
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow if seed == 1 else pytest.mark.long) for seed in range(1, 30))]

@@ -20,21 +20,20 @@ import pytest
 
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.roles import Role
+from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.connection import RedisConnection
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.server import RedisServer
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
 from raftcache.server.listeners import build_routes
-from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.auth import AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, RecordedRpc
 
 Words = str | Sequence[bytes]
-LONG_DEADLINE = RedisSettings(deadline_ms=20_000)
-LIMITS = KvLimits(), GatewaySettings()
+LONG_DEADLINE = RedisSection(deadline_ms=20_000)
+LIMITS = LimitsSection()
 DEFAULT_KIND = os.environ.get("REDIS_TEST_KIND", "pinned")
 BOTH_KINDS = pytest.mark.parametrize("kind", ["pinned", "sharded"])
 
@@ -110,8 +109,8 @@ class RedisServers:
         *,
         shards: int = 1,
         kind: str = DEFAULT_KIND,
-        settings: RedisSettings = LONG_DEADLINE,
-        limits: tuple[KvLimits, GatewaySettings] = LIMITS,
+        settings: RedisSection = LONG_DEADLINE,
+        limits: LimitsSection = LIMITS,
         authorizer: Authorizer | None = None,
         **engine_settings: int,
     ) -> None:
@@ -142,9 +141,9 @@ class RedisServers:
         def on_bug(error: Exception) -> None:
             raise error
 
-        gateway = Gateway(server, build_routes(server, ""), node.clock, *self.limits, self.authorizer)
+        gateway = Gateway(server, build_routes(server, ""), node.clock, self.limits, GatewaySettings(), self.authorizer)
         clients = ClientLimiter(
-            ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
+            Config(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
         self.by_node[node] = RedisServer(gateway, server, clients, self.settings, loop)
@@ -208,7 +207,7 @@ class SecuredServers(RedisServers):
     """Redis servers with access control on, whose nodes share the users and roles of `auth`."""
 
     def __init__(
-        self, count: int = 1, *, shards: int = 1, kind: str = DEFAULT_KIND, settings: RedisSettings = LONG_DEADLINE
+        self, count: int = 1, *, shards: int = 1, kind: str = DEFAULT_KIND, settings: RedisSection = LONG_DEADLINE
     ) -> None:
         self.auth = AuthBench(enabled=False)
         super().__init__(count, shards=shards, kind=kind, settings=settings, authorizer=self.auth.authorizer)

@@ -152,7 +152,7 @@ class AuthCluster:
 
     def wait_ms(self, duration_ms: int) -> None:
         """Lets time pass, during which the running nodes try to confirm their tables."""
-        for _ in range(duration_ms * 1_000_000 // self.nodes.settings.tick_ns):
+        for _ in range(duration_ms * 1_000_000 // self.nodes.settings.raft.tick_ns):
             for node in self.nodes:
                 if node.server is not None:
                     self.access[node.node].sync.tick()

@@ -35,7 +35,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import MS, EngineSettings
-from raftcache.statemachine.model.limits import CEILINGS, KvLimits
+from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
 from raftcache.storage.boot_ids import BootHistory
@@ -49,13 +49,19 @@ from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
 from tests.framework.fakes.state import simulated_state_store
 from tests.framework.network.raft_messages import section
+from tests.framework.settings import with_settings
 
 CATALOG = ShardId(0)
 SHARD = ShardId(1)
 PORT_BASE = 7000
 DATA = "data"
-SETTINGS = EngineSettings(
-    leader_timeout_ns=2_000 * MS, log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=0, scrub_bytes_per_second=0
+SETTINGS = with_settings(
+    EngineSettings(),
+    leader_timeout_ms=2_000,
+    log_bytes_per_checkpoint=1 << 30,
+    trailing_log_bytes=0,
+    scrub_bytes_per_second=0,
+    memory_bytes_max=4 << 30,
 )
 ROUNDS_MAX = 100_000
 TIMEOUT_NS = 5_000 * MS
@@ -361,7 +367,6 @@ class InProcessNode:
         network = Network(self.nodes, self)
         env = Env(
             settings=self.settings,
-            limits=KvLimits(),
             clock=self.clock,
             random=random.Random(self.node * 1000 + self.generation),
             network=network,
@@ -433,7 +438,7 @@ class InProcessCluster:
         **overrides: object,
     ) -> None:
         self.random = random.Random(seed)
-        self.settings = replace(settings, **overrides)  # type: ignore[arg-type]
+        self.settings = with_settings(settings, **overrides)
         self.segment_bytes = segment_bytes
         self.tracer = tracer
         self.nodes: dict[NodeId, InProcessNode] = {}
@@ -573,7 +578,7 @@ class InProcessCluster:
         """Advances all nodes by `count` ticks, and runs all resulting work after each."""
         for _ in range(count):
             for node in self:
-                node.clock.advance_ns(self.settings.tick_ns)
+                node.clock.advance_ns(self.settings.raft.tick_ns)
             for node in list(self):
                 if node.server is not None and node.server.engine is not None:
                     try:
@@ -621,7 +626,7 @@ class InProcessCluster:
     def away(self, node: InProcessNode) -> None:
         """Crashes the node, and ticks until leaders no longer keep log entries for it."""
         node.crash()
-        self.tick(2 * self.settings.election_timeout_ticks + 2)
+        self.tick(2 * self.settings.raft.election_timeout_ticks + 2)
 
     def caught_up(self, shard: ShardId = SHARD) -> bool:
         """Returns whether all running replicas of the shard have caught up: they have the same applied index and state
@@ -720,7 +725,7 @@ def administer(nodes: InProcessCluster, call: Coroutine[object, object, Result],
     with asyncio.Runner() as runner:
         # Run the call's timers on the simulated time, so that its pauses agree with the nodes' deadlines on any
         # machine.
-        runner.get_loop().time = lambda: passed * nodes.settings.tick_ns / 1e9  # type: ignore[method-assign]
+        runner.get_loop().time = lambda: passed * nodes.settings.raft.tick_ns / 1e9  # type: ignore[method-assign]
         return runner.run(drive())
 
 

@@ -24,9 +24,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from raftcache.config.settings import RaftSection
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.core import Raft, RaftConfig
+from raftcache.raft.core import Raft
 from raftcache.raft.log_repair import next_fetch, spans_of
 from raftcache.raft.messages import (
     AppendEntries,
@@ -56,6 +57,7 @@ from tests.framework.raft.invariants import (
     check_state,
     check_step,
 )
+from tests.framework.settings import raft_config
 
 BOOT_INDEX = Index(1)
 BOOT_TERM = Term(1)
@@ -64,7 +66,7 @@ SETTLE_STEPS_MAX = 10_000
 """More deliveries than any test needs. A group that exceeds it is in an endless exchange of messages."""
 ELECTION_TICKS = 10
 """The election timeout of all tests. A randomized timeout lies in [10, 19]."""
-TICK_NS = RaftConfig(ReplicaId(1)).tick_ns
+TICK_NS = RaftSection().tick_ns
 """The length of one tick."""
 
 Applied = tuple[Index, Term, EntryKind, bytes]
@@ -260,7 +262,7 @@ class Shell:
             self._register(item, previous)
             previous = item.term
         self.raft = Raft(
-            RaftConfig(replica=self.id, **{"election_timeout_ticks": ELECTION_TICKS, **self.options}),
+            raft_config(replica=self.id, **{"election_timeout_ticks": ELECTION_TICKS, **self.options}),
             self.log,
             hard_state=self.image.hard_state,
             configuration=checkpoint.meta.configuration,

@@ -3,6 +3,7 @@
 import random
 from typing import TypeVar
 
+from raftcache.config.settings import RaftSection
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.messages import (
@@ -20,13 +21,14 @@ from raftcache.raft.messages import (
     VoteReply,
 )
 from tests.framework.raft.memory_storage import Storage, entry
+from tests.framework.settings import raft_config
 
 M = TypeVar("M", bound=Message)
 
 THREE = Configuration(voters=(ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 TIMEOUT = 10
 """The election timeout, in ticks."""
-TICK_NS = RaftConfig(ReplicaId(1)).tick_ns
+TICK_NS = RaftSection().tick_ns
 
 
 class Solo:
@@ -52,7 +54,7 @@ class Solo:
         self.checkpoint = SnapshotMeta(Index(start[0]), Term(start[1]), configuration)
         self.storage.snapshot = lambda: self.checkpoint  # type: ignore[method-assign]
         self.raft = Raft(
-            settings or RaftConfig(ReplicaId(1)),
+            settings or raft_config(ReplicaId(1)),
             self.storage,
             hard_state=HardState(Term(term), ReplicaId(vote)),
             configuration=configuration,

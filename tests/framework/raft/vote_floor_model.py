@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft import log_repair
-from raftcache.raft.core import Raft, RaftConfig
+from raftcache.raft.core import Raft
 from raftcache.raft.log_repair import OPEN_END, LogEnd, TermSpan, spans_of
 from raftcache.raft.messages import (
     AppendEntries,
@@ -42,12 +42,13 @@ from raftcache.raft.messages import (
     VoteReply,
 )
 from tests.framework.raft.memory_storage import Storage, entry
+from tests.framework.settings import raft_config
 
 Log = tuple[int, ...]
 """A log, as the terms of its entries. The same value also identifies the log's last entry."""
 
 ME, PEER = ReplicaId(1), ReplicaId(2)
-CONFIG = RaftConfig(ME, check_quorum=False)
+CONFIG = raft_config(ME, check_quorum=False)
 """The core's settings. There is no vote embargo, because any time may pass between two steps."""
 VOTERS = Configuration(voters=(ME, PEER, ReplicaId(3)))
 RANDOM = Random(0)

@@ -8,10 +8,10 @@ import random
 import sys
 from hashlib import sha256
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
 from raftcache.statemachine.codec import encode_batch, encode_result
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
     AbortSplit,
     CloseSession,
@@ -33,7 +33,9 @@ from raftcache.statemachine.operations import (
 )
 from tests.framework.statemachine.shard import Shard, slot_for
 
-LIMITS = KvLimits(session_window=8, sessions_max=5, session_reply_bytes_max=2000, session_reply_bytes_total_max=4000)
+LIMITS = LimitsSection(
+    session_window=8, sessions_max=5, session_reply_bytes_max=2000, session_reply_bytes_total_max=4000
+)
 
 
 def sample_log(seed: int, *, entries: int = 120) -> list[bytes]:

@@ -1,10 +1,11 @@
 """A shard's state machine over records in memory, to which a test applies one entry after the other."""
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import CEILINGS, KvLimits
+from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import SLOT_COUNT, serial_of, slot_in
 from raftcache.statemachine.operations import (
     Command,
@@ -37,13 +38,13 @@ class Shard:
     def __init__(
         self,
         *,
-        limits: KvLimits | None = None,
+        limits: LimitsSection | None = None,
         ranges: tuple[tuple[Slot, Slot], ...] = ALL_SLOTS,
         records: MemoryRecords | None = None,
         shard: int = 7,
         phase: ShardPhase = ShardPhase.OPEN,
     ) -> None:
-        self.limits = limits or KvLimits()
+        self.limits = limits or LimitsSection()
         self._records = MemoryRecords() if records is None else records
         StateMachine.create(
             self._records,

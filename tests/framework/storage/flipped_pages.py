@@ -12,10 +12,10 @@ import tempfile
 from mmap import PAGESIZE
 from pathlib import Path
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Slot
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, Scan, ScanResult
 from raftcache.statemachine.scrub import LiveStateCheck
@@ -44,7 +44,7 @@ def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
     """Flips one bit under a running state machine and reads everything. Returns "refused" if the damage was reported,
     "sound" if it had no effect, or else a description of the wrong result.
     """
-    machine = StateMachine(records, KvLimits())
+    machine = StateMachine(records, LimitsSection())
     said = "sound"
     place = chance.randrange(2, file.stat().st_size // PAGESIZE) * PAGESIZE + chance.choice(OFFSETS)
     with file.open("r+b", buffering=0) as pages:

@@ -6,13 +6,13 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ReplicaId, ShardId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Delete, Get, GetResult, Put
@@ -144,7 +144,7 @@ class Replica:
 
     def adopt(self, records: Records) -> None:
         self.records = records
-        self._machine = StateMachine(records, KvLimits())
+        self._machine = StateMachine(records, LimitsSection())
 
     def put(self, key: bytes, value: bytes) -> None:
         self.put_many({key: value})

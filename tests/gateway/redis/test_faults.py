@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.config.settings import RedisSection
 from raftcache.ids import REDIS_SERVER
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -132,7 +132,7 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
     """Merged writes with an unknown outcome are not retried singly, and the read among them reports that it had no effect."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=300), kind="sharded")
+    servers = RedisServers(settings=RedisSection(deadline_ms=300), kind="sharded")
     wire = servers.connect()
     servers.nodes.lose_answers = lambda call: b"INCR" in call.payload
     replies = wire.pipeline("SET n 0", "INCR n", "GET n")
@@ -141,7 +141,7 @@ def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
 
 def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
     """An MSET falls between the two reads of an MGET."""
-    servers = RedisServers(1, settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers = RedisServers(1, settings=replace(LONG_DEADLINE, turn_us=0))
     node = servers.nodes.lead()
     wire, executor = servers.connect(node), servers.by_node[node]._executor
     wire.send("MGET {t}0 {t}1")
@@ -158,7 +158,7 @@ def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Each APPEND replies with the true length although requests are delayed, responses lost and leaders partitioned."""
-    servers, rng = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
+    servers, rng = RedisServers(shards=2, settings=RedisSection()), random.Random(seed)
     nodes, wires = servers.nodes, [servers.connect(node) for node in servers.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
     nodes.hold_calls = nodes.lose_answers = lambda call: rng.random() < 0.15
@@ -198,7 +198,7 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
 @pytest.mark.slow
 def test_a_command_on_many_slots_has_one_deadline() -> None:
     """A client that waits longer would time out, and send it again."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    servers = RedisServers(settings=RedisSection(deadline_ms=500))
     wire = servers.connect(servers.nodes[1])
     servers.nodes.isolate(servers.nodes[1])
     began_ns = servers.nodes[1].clock.monotonic_ns()
@@ -237,7 +237,7 @@ def test_watch_goes_by_expiry_and_not_by_removal() -> None:
 
 def test_exec_aborts_after_a_watch_that_failed() -> None:
     """Some clients do not wait for the reply to WATCH."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=200))
+    servers = RedisServers(settings=RedisSection(deadline_ms=200))
     wire = servers.connect()
     send_held(wire, "WATCH k")
     assert wire.replies(1)[0].startswith("TRYAGAIN")
@@ -289,7 +289,7 @@ def test_many_pipelines_are_slowed_and_not_refused() -> None:
     """Together they have more commands than may be in flight. The metrics count each."""
     servers = RedisServers()
     clients, counted = servers.by_node[servers.nodes[1]].env.limiter, Counter[tuple[str, str]]()
-    clients.limits = replace(clients.limits, in_flight_max=20)
+    clients.limits = replace(clients.limits, in_flight_requests_max=20)
     clients.on_ended = lambda method, code, took_ns, count=1: counted.update({(method, code): count})
     wires = [servers.connect(servers.nodes[1]) for _ in range(10)]
     for wire in wires:

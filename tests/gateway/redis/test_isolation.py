@@ -121,7 +121,7 @@ def test_no_work_for_a_subscriber_depends_on_a_foreign_name(
 
 def test_foreign_channels_do_not_count_against_the_size_of_a_reply(servers: SecuredServers) -> None:
     """The error would tell that a foreign name matches the pattern."""
-    servers.limits = servers.limits[0], replace(servers.limits[1], batch_reply_bytes_max=500)
+    servers.limits = replace(servers.limits, batch_reply_bytes_max=500)
     servers.attach(servers.nodes[1])
     servers.signed_in("root").call("SUBSCRIBE o:" + "x" * 500)
     assert "batch_reply_bytes_max" in servers.signed_in("root").call("PUBSUB CHANNELS o:*")

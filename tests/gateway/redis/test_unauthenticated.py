@@ -83,7 +83,7 @@ def test_unfinished_commands_of_strangers_take_an_eighth_of_the_memory() -> None
     """So they neither slow down nor evict a client that has signed in."""
     servers = SecuredServers()
     limiter = servers.by_node[servers.nodes[1]].env.limiter
-    limiter.limits = replace(limiter.limits, held_bytes_max=800_000)
+    limiter.limits = replace(limiter.limits, in_flight_bytes_max=800_000)
     known, flood = servers.signed_in("root"), [servers.anonymous() for _ in range(20)]
     known.connection.data_received(b"*1\r\n$160000\r\n" + bytes(150_000))
     for wire in flood:
@@ -118,7 +118,7 @@ def flooded(servers: SecuredServers, count: int) -> list[Wire]:
     return wires
 
 
-@pytest.mark.parametrize("limit", [{"connections_max": 4}, {"held_bytes_max": 200_000}], ids=str)
+@pytest.mark.parametrize("limit", [{"connections_max": 4}, {"in_flight_bytes_max": 200_000}], ids=str)
 def test_a_flood_does_not_displace_a_client_of_another_host_that_is_signing_in(limit: dict[str, int]) -> None:
     """That client's connection is both the oldest and the largest."""
     servers = SecuredServers()

@@ -391,7 +391,10 @@ def test_full_table_reaches_a_joining_and_a_lagging_node(monkeypatch: pytest.Mon
     for node in (lagging, joining):
         cluster.attach(node)
     nodes.until(lambda: cluster.access[2].authorizer.table == cluster.table, "the lagging node to catch up")
-    assert max(nodes.answer_bytes_max, *[len(call.payload) for call in nodes.calls]) < PeerSettings().frame_bytes_max
+    assert (
+        max(nodes.answer_bytes_max, *[len(call.payload) for call in nodes.calls])
+        < PeerSettings().limits.frame_bytes_max
+    )
     nodes.tick(2)
     nodes.calls.clear()
     assert [] == cluster.call("DeleteUser", ROOT, name="user-00007").change.lagging_nodes

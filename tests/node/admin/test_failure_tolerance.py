@@ -125,7 +125,7 @@ def test_follower_that_answers_only_heartbeats_stops_counting() -> None:
         None if (to, type(message)) == (3, AppendEntries) else send(to, shard, message)
     )
     nodes.put(nodes[1], b"k")
-    nodes.tick(2 * nodes.settings.election_timeout_ticks)
+    nodes.tick(2 * nodes.settings.raft.election_timeout_ticks)
     assert status(nodes).healthy
     nodes.until(lambda: status(nodes).failure_tolerance == 0, "the lag to be noticed")
     assert "on node n3 is behind and does not keep up" in status(nodes).problems[0]

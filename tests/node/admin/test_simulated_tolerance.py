@@ -35,4 +35,4 @@ def test_no_sync_escapes_a_hanging_disk() -> None:
     """The simulator cannot hold up a sync that runs on the event loop."""
     plans = [draw_plan(FIRST_FRESH_SEED + each) for each in range(1_000)]
     hanging = [plan for plan in plans if "hanging disk" in (plan.lasting_fault, plan.degraded)]
-    assert {-1} == {plan.settings.sync_inline_below_ns for plan in hanging}
+    assert {-1} == {plan.settings.storage.sync_inline_below_us for plan in hanging}

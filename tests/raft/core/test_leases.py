@@ -7,9 +7,9 @@ import pytest
 
 from raftcache.ids import Index, Term
 from raftcache.raft.configuration import ConfigurationChange
-from raftcache.raft.core import RaftConfig
 from raftcache.raft.messages import Heartbeat, HeartbeatReply, RaftRole, ReadState, RequestVote, TimeoutNow, VoteReply
 from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, ids, only
+from tests.framework.settings import raft_config
 
 ONE, TWO, THREE = ids(1, 2, 3)
 TIMEOUT_NS = ELECTION_TICKS * TICK_NS
@@ -45,7 +45,7 @@ def test_lease_begins_when_the_acknowledged_heartbeats_were_sent() -> None:
 def test_no_lease_outlasts_the_vote_embargo() -> None:
     """For all accepted timeouts, the lease ends before the vote embargo, even if a voter's clock runs 10 % fast."""
     configs = [
-        RaftConfig(ONE, election_timeout_ticks=ticks, tick_ns=tick_ms * 1_000_000)
+        raft_config(ONE, election_timeout_ticks=ticks, tick_ms=tick_ms)
         for ticks in (5, 10, 100)
         for tick_ms in (5, 100, 1_000)
     ]
@@ -151,7 +151,7 @@ def test_short_timeouts_are_spread_after_the_vote_embargo() -> None:
     """Election timeouts shorter than the vote embargo are spread out after its end, so that followers do not all
     campaign at once.
     """
-    drawn = {Shell(1, seed=seed, tick_ns=10_000_000).raft.randomized_timeout_ticks for seed in range(200)}
+    drawn = {Shell(1, seed=seed, tick_ms=10).raft.randomized_timeout_ticks for seed in range(200)}
     assert set(range(50, 50 + ELECTION_TICKS)) == drawn
 
 

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import ClusterId, Index, ShardId
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.partial_replay import replay
@@ -23,7 +24,6 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, data_prefix, decode_record
 from raftcache.statemachine.model.lease_records import LEASES
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import ValueType
@@ -95,7 +95,7 @@ class Replica:
         StateMachine.create(
             self.records, shard=SHARD, ranges=ranges, index=Index(1), term=TERM, configuration=b"", phase=phase
         )
-        self.machine = StateMachine(self.records, KvLimits())
+        self.machine = StateMachine(self.records, LimitsSection())
         self.log: list[LogEntry] = []
         if not is_filling:
             self.run(OpenSession(), *(Put(key, value(key)) for key in KEYS))
@@ -130,7 +130,7 @@ class Replica:
             clock = self.log[0] if knows_time else None
             replay(records, salvaged, entries, clock=clock)
             self.recovered = SlotOwnership.load(records)
-            check_pages(StateMachine(records, KvLimits()))
+            check_pages(StateMachine(records, LimitsSection()))
             report, saved, loss = verify(records), values_in(records), salvaged.loss
         assert ([], self.machine.applied_index) == (report.problems, report.applied_index)
         self.machine.flush()

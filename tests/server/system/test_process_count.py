@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.config import Config, check, load
-from raftcache.config.load import as_environment
+from raftcache.config.load import as_environment, load
 from raftcache.config.processes import hosted_nodes
 from raftcache.config.quantities import GIB, MIB
+from raftcache.config.settings import Config
+from raftcache.config.validation import check
 from raftcache.errors import ConfigError, DataDirectoryInUse
 from raftcache.ids import ClusterId, NodeId
 from raftcache.server.system.process_count import plan_host, usable_cores

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, NamespaceList, initial_namespaces
+from raftcache.config.settings import LimitsSection
 from raftcache.controller.balancer import load_reports
 from raftcache.controller.quota_allocator import QuotaAllocator
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed, RaftCacheError
@@ -16,7 +17,6 @@ from raftcache.gateway.routes import MetadataRoutes
 from raftcache.node.admin.model import NamespaceInfo
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, is_pinned, pinned_slot, slot_of
 from raftcache.statemachine.operations import Put, PutMany
 from raftcache.statemachine.tables.namespaces import Eviction
@@ -45,7 +45,7 @@ class Cluster:
             registry.known_leader,
             registry.node,
         )
-        self._submit = KvService(Gateway(self, routes, self.node.clock, KvLimits(), GatewaySettings())).attach(
+        self._submit = KvService(Gateway(self, routes, self.node.clock, LimitsSection(), GatewaySettings())).attach(
             self._sink
         )
         assert self.admin("create", NamespaceChange(**settings)).partition(",")[0] == "namespace ours is created"
@@ -399,7 +399,7 @@ def test_status_says_which_limit_of_its_nodes_a_pinned_namespace_nears(monkeypat
     assert [] == near(), "the namespace is empty"
     cluster.call("Put", key=b"large", value=bytes(200_000), namespace="ours")
     assert ["memory"] == near()
-    leader.memory_free, leader.disk_free = plenty, settings.disk_free_bytes_min + 50_000
+    leader.memory_free, leader.disk_free = plenty, settings.storage.disk_free_bytes_min + 50_000
     assert ["disk"] == near()
     leader.disk_free = plenty
     assert [] == near(load="ours")

@@ -227,7 +227,7 @@ def test_ordered_writes_that_return_to_a_stalled_queue_run_once_and_in_order(nod
     clients = [SteppedCachingClient(leader).hold(key) for key in keys[:cached_count]]
     writes = [nodes.put(leader, key, ordered=True) for key in keys[:cached_count]]
     nodes.isolate(leader)
-    for _ in range(nodes.settings.batches_in_flight_max):
+    for _ in range(nodes.settings.raft.batches_in_flight_max):
         nodes.put(leader, b"elsewhere")
     writes.append(nodes.put(leader, keys[-1], ordered=True))
     for each in clients:

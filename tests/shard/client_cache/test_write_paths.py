@@ -90,7 +90,7 @@ def test_pinned_databases_and_collections_get_no_copies(kind: str, command: str)
 
 @pytest.fixture
 def node() -> InProcessNode:
-    return InProcessCluster(1, leader_timeout_ns=5_000_000_000).lead()
+    return InProcessCluster(1, leader_timeout_ms=5_000).lead()
 
 
 def test_leased_keys_and_keys_that_expire_soon_get_no_copies(node: InProcessNode) -> None:

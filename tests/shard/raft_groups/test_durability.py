@@ -43,7 +43,7 @@ def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
 
 def slow(count: int = 1, **options: object) -> InProcessCluster:
     """Nodes that sync in a thread."""
-    return InProcessCluster(count, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
+    return InProcessCluster(count, sync_inline_below_us=-1, **options)  # type: ignore[arg-type]
 
 
 # --- The order of things ------------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch
     for _ in range(100):
         # Whenever a sync is done, the next group is there already.
         nodes.put(node, b"k", run=False)
-        node.clock.advance_ns(nodes.settings.tick_ns)
+        node.clock.advance_ns(nodes.settings.raft.tick_ns)
         node.engine.tick()
         nodes.run()
         if node.scheduler.blocking:
@@ -317,7 +317,7 @@ def test_node_with_a_full_log_still_votes() -> None:
     free = next(shard for shard in (ShardId(0), SHARD, ShardId(2)) if shard not in held)
     victim.network.sent.clear()
     nodes.isolate(leader)
-    nodes.tick(nodes.settings.election_timeout_ticks)
+    nodes.tick(nodes.settings.raft.election_timeout_ticks)
     third.replica(free).raft.campaign(third.clock.monotonic_ns())
     third.engine.ready_queue.add(third.replica(free))
     nodes.run()

@@ -258,7 +258,7 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
 
 def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
     """A replica that is rebuilt while its log writes are in flight loses none of them."""
-    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_us=-1)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     nodes.run()
@@ -633,8 +633,8 @@ def test_loop_that_stalled_for_two_election_timeouts_is_not_voted_out_for_ever()
     # It takes part in nothing, and nothing of it is lost.
     nodes.isolate(leader)
     for node in others(nodes, leader):
-        for _ in range(2 * nodes.settings.election_timeout_ticks):
-            node.clock.advance_ns(nodes.settings.tick_ns)
+        for _ in range(2 * nodes.settings.raft.election_timeout_ticks):
+            node.clock.advance_ns(nodes.settings.raft.tick_ns)
             node.engine.tick()
             nodes.run()
     nodes.heal()

@@ -172,7 +172,7 @@ def test_state_is_not_stored_where_it_would_be_lost() -> None:
     nodes.put(node, b"before")
     nodes.tick(30)
     replica = node.replica()
-    node.disk_free = nodes.settings.disk_free_bytes_min // 2
+    node.disk_free = nodes.settings.storage.disk_free_bytes_min // 2
     nodes.ask(node, Delete(b"other"))
     nodes.tick(30)
     assert replica.machine is not None

@@ -15,7 +15,7 @@ from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode
 from tests.simulation.zoo import broken
 
-TIMEOUT_TICKS = SETTINGS.election_timeout_ticks
+TIMEOUT_TICKS = SETTINGS.raft.election_timeout_ticks
 Fault = Callable[[InProcessCluster, InProcessNode], None]
 
 
@@ -54,7 +54,7 @@ def test_no_timer_unquiesces_a_group() -> None:
     assert SHARD not in {shard for _, shard, _ in leader.network.sent}
     assert {"shard": SHARD, "index": leader.replica().raft.last_index} in leader.observer.of("replicas_agree")
     nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number
-    nodes.tick(SETTINGS.heartbeat_ticks)
+    nodes.tick(SETTINGS.raft.heartbeat_ticks)
     assert [DIGEST_BYTES] * 2 == [len(call.payload) for call in nodes.held]
 
 
@@ -266,7 +266,7 @@ def test_a_heartbeat_that_waited_through_a_pause_vouches_for_nothing() -> None:
     """A coalesced heartbeat that was queued during a process pause does not make a replica look fresh."""
     nodes, _, (paused, _) = quiesced_group()
     nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number and call.target == paused.node
-    nodes.tick(SETTINGS.heartbeat_ticks)
+    nodes.tick(SETTINGS.raft.heartbeat_ticks)
     paused.clock.advance_ms(60_000)
     nodes.let_go(nodes.held[0])
     nodes.run()

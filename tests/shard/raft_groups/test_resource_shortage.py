@@ -104,7 +104,7 @@ def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
 
 def test_deletes_do_not_wait_behind_a_put_that_found_no_space() -> None:
     """When a single node's disk fills after a put was accepted, that put completes and deletes still succeed."""
-    nodes = InProcessCluster(1, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(1, sync_inline_below_us=-1)
     node = nodes.lead()
     nodes.tick(12)
     node.scheduler.hold = True
@@ -146,7 +146,7 @@ def test_leader_leaves_a_disk_that_is_slow_but_syncs_within_a_tick() -> None:
     """
     nodes, preferred = cluster()
     write(nodes, 12, lambda _: 1)
-    write(nodes, SETTINGS.election_timeout_ticks, lambda node: 30 if node is preferred else 1)
+    write(nodes, SETTINGS.raft.election_timeout_ticks, lambda node: 30 if node is preferred else 1)
     assert not preferred.leads()
     term = preferred.replica().raft.term
     write(nodes, 170, lambda node: 30 if node is preferred else 1)
@@ -205,7 +205,7 @@ def test_busy_leader_does_not_blame_its_disk() -> None:
 @pytest.mark.slow
 def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
     """The entries that wait for a stuck disk are bounded per node by `backlog_bytes_max`."""
-    nodes, leader, stuck, _ = three(backlog_bytes_max=50_000, sync_inline_below_ns=-1)
+    nodes, leader, stuck, _ = three(backlog_bytes_max=50_000, sync_inline_below_us=-1)
     stuck.scheduler.hold = True
     for _ in range(30):
         nodes.put(leader, b"k", bytes(10_000))
@@ -222,7 +222,7 @@ def test_full_memory_refuses_puts_until_there_is_space() -> None:
     """
     nodes, leader, *_ = three()
     leader.memory_free = RESERVE - 1
-    nodes.tick(SETTINGS.election_timeout_ticks)
+    nodes.tick(SETTINGS.raft.election_timeout_ticks)
     assert not leader.leads()
     assert ALL == served(nodes)
     for memory_free, expected in ((RESERVE - 1, NO_PUTS), (0, NO_PUTS), (RESERVE, NO_PUTS), (PLENTY, ALL)):
@@ -297,7 +297,7 @@ def test_a_full_disk_is_noticed_within_a_tick() -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     for _ in range(2):
-        node.disk_free = SETTINGS.disk_free_bytes_min - 1
+        node.disk_free = SETTINGS.storage.disk_free_bytes_min - 1
         nodes.tick()
         assert node.engine.space_guard.write_refusal
         node.disk_free = PLENTY

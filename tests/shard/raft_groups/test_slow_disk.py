@@ -43,7 +43,7 @@ def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
     hung.scheduler.hold = True
     asked = nodes.put(hung, b"k", timeout_ns=30_000 * MS)
     nodes.put(hung, b"given up before", timeout_ns=100 * MS)
-    nodes.tick(SETTINGS.election_timeout_ticks)
+    nodes.tick(SETTINGS.raft.election_timeout_ticks)
     assert not any(hung.leads(shard) for shard in SHARDS)
     assert isinstance(asked.result, OutcomeUnknown)
     for shard in SHARDS:
@@ -67,7 +67,7 @@ def test_leader_whose_disk_hangs_tries_another_voter_after_a_failed_transfer(
     monkeypatch.setattr(hung.network, "send", send_but_timeout_now)
     hung.scheduler.hold = True
     nodes.put(hung, b"k")
-    nodes.tick(3 * SETTINGS.election_timeout_ticks)
+    nodes.tick(3 * SETTINGS.raft.election_timeout_ticks)
     assert not any(hung.leads(shard) for shard in SHARDS)
 
 
@@ -81,7 +81,7 @@ def test_leaders_return_to_the_preferred_node_when_the_disk_has_been_sound_for_a
     nodes.put(preferred, b"k")
     nodes.tick(30)
     preferred.scheduler.hold = False
-    nodes.tick(WORST_WINDOW_NS // SETTINGS.tick_ns - 1)
+    nodes.tick(WORST_WINDOW_NS // SETTINGS.raft.tick_ns - 1)
     assert not preferred.leads()
     nodes.until(preferred.leads, "the leadership to go home", ticks=HOME_TICKS)
 
@@ -118,7 +118,7 @@ def test_leader_transfer_that_failed_goes_to_another_voter_next() -> None:
         leader.engine.leader_transfers.drain()
         return drained.leads()
 
-    nodes.until(transferred, "the drained voter to lead", ticks=2 * SETTINGS.election_timeout_ticks)
+    nodes.until(transferred, "the drained voter to lead", ticks=2 * SETTINGS.raft.election_timeout_ticks)
 
 
 def test_node_whose_disk_hangs_does_not_campaign() -> None:
@@ -197,7 +197,7 @@ def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
         hung = nodes.lead()
         hung.scheduler.hold = True
         nodes.put(hung, b"k", timeout_ns=30_000 * MS)
-        nodes.tick(SETTINGS.election_timeout_ticks)
+        nodes.tick(SETTINGS.raft.election_timeout_ticks)
         assert not hung.leads()
         hung.scheduler.hold = False
         nodes.tick(5)

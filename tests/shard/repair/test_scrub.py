@@ -196,8 +196,8 @@ def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.Monk
 @pytest.mark.slow
 @pytest.mark.parametrize("megabytes", [1, 4])
 def test_rate_follows_the_size(megabytes: int) -> None:
-    """A pass takes most of `scrub_pass_ns` and no more, however much data there is and however low the lowest rate."""
-    nodes = InProcessCluster(1, scrub_bytes_per_second=1, scrub_pass_ns=20_000 * MS)
+    """A pass takes most of `scrub_pass_ms` and no more, however much data there is and however low the lowest rate."""
+    nodes = InProcessCluster(1, scrub_bytes_per_second=1, scrub_pass_ms=20_000)
     node = nodes.lead()
     for number in range(4 * megabytes):
         nodes.put(node, b"%d" % number, bytes(256 << 10))

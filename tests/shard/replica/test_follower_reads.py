@@ -26,7 +26,7 @@ LEADER, FOLLOWER, THIRD = 1, 2, 3
 @pytest.fixture
 def nodes() -> Iterator[InProcessCluster]:
     """Three nodes that sync in a thread. The first one leads, and all have applied the value `old` of the key `k`."""
-    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_us=-1)
     nodes.put(nodes.make_leader(nodes[LEADER]), b"k", b"old")
     nodes.until(nodes.caught_up, "all replicas to apply the write")
     for node in nodes:
@@ -164,7 +164,7 @@ def test_paused_follower_does_not_serve_what_a_new_leader_has_replaced(nodes: In
     paused = nodes[FOLLOWER]
     server, paused.server = paused.server, None
     nodes.put(nodes.make_leader(nodes[THIRD]), b"k", b"new")
-    nodes.tick(2 * nodes.settings.election_timeout_ticks)
+    nodes.tick(2 * nodes.settings.raft.election_timeout_ticks)
     paused.server = server
     asked = nodes.get(paused, b"k")
     assert ([], [ReadIndexRequest]) == (asked.replies, sent_by(paused))
@@ -201,7 +201,7 @@ def test_read_that_waits_for_a_whole_tick_goes_to_the_leader(nodes: InProcessClu
     release()
     assert [b"new"] * 3 == [value(each) for each in (*asked, nodes.get(follower, b"k"))]
     assert ReadCounts(redirected=2) == counts(follower)
-    nodes.tick(nodes.settings.election_timeout_ticks)
+    nodes.tick(nodes.settings.raft.election_timeout_ticks)
     assert (b"new", 1) == (value(nodes.get(follower, b"k")), counts(follower).by_follower)
 
 

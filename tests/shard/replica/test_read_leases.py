@@ -1,7 +1,5 @@
 """Linearizable reads by the leader's lease: without a round, and never after somebody else may lead."""
 
-from dataclasses import replace
-
 import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, ClusterSettings, with_setting
@@ -9,6 +7,7 @@ from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.raft.messages import Heartbeat
 from raftcache.statemachine.operations import GetResult, WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.settings import with_settings
 from tests.simulation.zoo import broken
 
 
@@ -24,7 +23,7 @@ def nodes() -> InProcessCluster:
     assert "read-leases is on in the whole cluster" == switch(nodes, "on")
     nodes.until(lambda: all(node.engine.metadata.settings.read_leases for node in nodes), "all to know the setting")
     nodes.put(leader, b"k", b"old")
-    nodes.tick(nodes.settings.heartbeat_ticks)
+    nodes.tick(nodes.settings.raft.heartbeat_ticks)
     return nodes
 
 
@@ -59,14 +58,14 @@ def test_leader_that_is_cut_off_reads_only_while_its_lease_holds(nodes: InProces
     leader = nodes.lead()
     nodes.isolate(leader)
     assert b"old" == value(nodes.get(leader, b"k").result)
-    leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
+    leader.clock.advance_ns(nodes.settings.raft.election_timeout_ns)
     assert not nodes.get(leader, b"k").replies
 
 
 def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: InProcessCluster) -> None:
     """After a failed leader transfer or a pause has ended the lease, reads succeed through a round of heartbeats."""
     leader = nodes.lead()
-    leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
+    leader.clock.advance_ns(nodes.settings.raft.election_timeout_ns)
     before = heartbeats(leader)
     assert b"old" == value(nodes.get(leader, b"k").result)
     assert before + 2 == heartbeats(leader)
@@ -79,7 +78,7 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessC
     leader = nodes.lead()
     nodes.isolate(leader)
     began_ns = leader.clock.monotonic_ns()
-    leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
+    leader.clock.advance_ns(nodes.settings.raft.election_timeout_ns)
     read, reads = nodes.get(leader, b"k", run=False), leader.replica().reads
     assert reads.has_queued
     reads.start_round(began_ns, by_lease=True)
@@ -109,7 +108,7 @@ def test_leases_need_the_same_election_timeout_everywhere() -> None:
     """Read leases cannot be switched on while nodes have different election timeouts."""
     nodes = InProcessCluster(3)
     nodes[3].stop()
-    nodes[3].settings = replace(nodes.settings, election_timeout_ticks=7)
+    nodes[3].settings = with_settings(nodes.settings, election_timeout_ticks=7)
     nodes[3].start()
     nodes.lead()
     with pytest.raises(PreconditionFailed, match=r"different election timeouts \(n1 \d+ ms, n2 \d+ ms, n3 \d+ ms\)"):
@@ -125,7 +124,7 @@ def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
     switch(nodes, "on")
     nodes.put(leader, b"k", b"old")
     voter.stop()
-    voter.settings = replace(nodes.settings, election_timeout_ticks=election_timeout_ticks)
+    voter.settings = with_settings(nodes.settings, election_timeout_ticks=election_timeout_ticks)
     voter.start()
     nodes.tick(10)
     nodes.cut(leader, rival)

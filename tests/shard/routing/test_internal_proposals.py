@@ -4,7 +4,6 @@ import pytest
 
 from raftcache.errors import NotLeader, Overloaded, RaftCacheError
 from raftcache.shard.routing.internal_proposals import IN_FLIGHT_MAX
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import AbortSplit, Result, WriteResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, at_end_nothing_in_flight
@@ -64,7 +63,7 @@ def test_a_proposal_ends_with_its_term() -> None:
     """An internal proposal that was not appended when its leader stepped down is never appended, even if that node
     leads again.
     """
-    nodes = InProcessCluster(3, batches_in_flight_max=1, leader_timeout_ns=60_000 * MS)
+    nodes = InProcessCluster(3, batches_in_flight_max=1, leader_timeout_ms=60_000)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         before, proposals = aborted_split_of(leader), Proposals(leader)

@@ -44,7 +44,7 @@ def result_of(nodes: InProcessCluster, node: InProcessNode, operation: Operation
 
 
 def pass_ms(nodes: InProcessCluster, ms: int) -> None:
-    nodes.tick(ms * MS // nodes.settings.tick_ns)
+    nodes.tick(ms * MS // nodes.settings.raft.tick_ns)
 
 
 def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:

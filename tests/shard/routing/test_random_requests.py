@@ -48,8 +48,8 @@ class Run:
             entry_commands_max=draw.choice([1, 3, 100]),
             read_rounds_in_flight_max=draw.choice([1, 4]),
             in_flight_requests_max=draw.choice([8, 20_000]),
-            leader_timeout_ns=draw.choice([200, 2_000]) * MS,
-            sync_inline_below_ns=draw.choice([-1, 1_000_000]),
+            leader_timeout_ms=draw.choice([200, 2_000]),
+            sync_inline_below_us=draw.choice([-1, 1_000]),
             log_bytes_per_checkpoint=draw.choice([500, 1 << 30]),
         )
 

@@ -117,7 +117,7 @@ def test_a_commit_and_a_round_of_reads_are_timed_one_at_a_time() -> None:
         nodes.until(lambda: all(each.replies for each in asked), "all replies")
         for took_ns in (told.replicated_ns, told.confirmed_ns):
             assert 1 == len(took_ns)
-            assert 2 * nodes.settings.tick_ns <= took_ns[0] <= leader.clock.monotonic_ns() - began_ns
+            assert 2 * nodes.settings.raft.tick_ns <= took_ns[0] <= leader.clock.monotonic_ns() - began_ns
 
 
 def test_what_another_leader_committed_in_its_place_is_not_timed() -> None:
@@ -154,7 +154,7 @@ def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves()
         new = nodes.lead()
         # The old leader hears of the new one ...
         nodes.heal()
-        for _ in range(new.engine.settings.heartbeat_ticks):
+        for _ in range(new.engine.settings.raft.heartbeat_ticks):
             new.engine.tick()
         while new.scheduler.step():
             pass
@@ -190,7 +190,7 @@ def test_writes_of_a_stream_keep_their_order_through_a_leader_transfer() -> None
 
 def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership() -> None:
     """Ordered writes that a deposed leader gives back go before those that were parked later."""
-    nodes = InProcessCluster(3, sync_inline_below_ns=0)
+    nodes = InProcessCluster(3, sync_inline_below_us=0)
     old = nodes.lead()
     node, third = others(nodes, old)
     key, sink = b"{s}k", _Many()
@@ -316,7 +316,7 @@ def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[...
 
 def test_reads_wait_until_their_index_is_applied() -> None:
     """Pitfall 15: reads on a new leader wait until it has applied all that the previous leader acknowledged."""
-    nodes = InProcessCluster(3, committed_bytes_per_ready=1, entry_commands_max=1, batches_in_flight_max=100)
+    nodes = InProcessCluster(3, committed_bytes_max_per_ready=1, entry_commands_max=1, batches_in_flight_max=100)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.run()
@@ -387,7 +387,7 @@ def test_follower_that_is_behind_does_not_take_itself_for_caught_up() -> None:
 @pytest.mark.slow
 def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> None:
     """Raft §5.4.2: a follower does not count as caught up with a leader that has not committed in its own term."""
-    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_us=-1)
     n1, n2, n3 = nodes
     nodes.make_leader(n1)
     nodes.put(n1, b"k", b"old")
@@ -501,7 +501,7 @@ def test_last_node_shows_what_lies_in_its_log_and_denies_nothing() -> None:
     """A lone restarted node serves stale reads of its committed entries with unknown age, and never reports a key as
     absent.
     """
-    nodes = InProcessCluster(3, committed_bytes_per_ready=1)
+    nodes = InProcessCluster(3, committed_bytes_max_per_ready=1)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     nodes.tick(30)
@@ -624,7 +624,7 @@ def test_parked_requests_are_refused_after_the_leader_timeout() -> None:
     """Without a leader, a request is refused definitely after the leader timeout, or at its deadline if that is
     earlier.
     """
-    nodes = InProcessCluster(3, leader_timeout_ns=1_000 * MS)
+    nodes = InProcessCluster(3, leader_timeout_ms=1_000)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         survivor = others(nodes, leader)[0]
@@ -726,7 +726,7 @@ def test_stranger_without_a_hint_asks_before_it_forwards() -> None:
 
 def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None:
     """Many requests that wait for a leader are not sent around with every tick."""
-    nodes = InProcessCluster(4, leader_timeout_ns=60_000 * MS)
+    nodes = InProcessCluster(4, leader_timeout_ms=60_000)
     leader = nodes.lead()
     stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
     alive = next(node for node in nodes if node not in (leader, stranger))
@@ -967,7 +967,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_responses(monkeypatch
 @pytest.mark.slow
 def test_reads_wait_while_responses_to_their_node_are_incomplete() -> None:
     """Reads for a node pause while more than 16 MiB of its responses wait for writes in the same payloads."""
-    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_us=-1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
@@ -1038,7 +1038,7 @@ def test_reads_without_any_response_budget_are_asked_for_with_each_tick(monkeypa
         kinds: list[int] = []
         nodes.hold_calls = lambda call: bool(kinds.append(call.kind))  # type: ignore[func-returns-value]
         sink, now_ns = _Many(), follower.clock.monotonic_ns()
-        ticks_ns = [now_ns + count * nodes.settings.tick_ns for count in range(100)]
+        ticks_ns = [now_ns + count * nodes.settings.raft.tick_ns for count in range(100)]
         for token, deadline_ns in enumerate((ticks_ns[3], ticks_ns[50], ticks_ns[50])):
             follower.engine.submit([Request(token, Get(b"k"), slot_of(b"k"), deadline_ns)], sink)
             nodes.run()
@@ -1255,7 +1255,7 @@ def test_write_that_waits_for_a_leader_transfer_has_had_no_effect() -> None:
         leader = nodes.lead()
         nodes.isolate(leader)
         leader.engine.leader_transfers.transfer(leader.replica(), others(nodes, leader)[0].replica().replica_id)
-        asked = nodes.put(leader, b"k", timeout_ns=2 * nodes.settings.tick_ns)
+        asked = nodes.put(leader, b"k", timeout_ns=2 * nodes.settings.raft.tick_ns)
         nodes.tick(3)
         assert isinstance(asked.result, DeadlineExpired)
 

@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.server.listeners import build_routes
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE, SHARD_CLOSED
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import ImportRecords, OpenShard, Operation, Put, PutMany
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.caller import put_item
@@ -26,7 +26,7 @@ KEYS = [b"k%02d" % number for number in range(20)]
 
 def gateway_of(node: InProcessNode) -> Gateway:
     assert node.server is not None
-    return Gateway(node.server, build_routes(node.server, ""), node.clock, KvLimits(), GatewaySettings())
+    return Gateway(node.server, build_routes(node.server, ""), node.clock, LimitsSection(), GatewaySettings())
 
 
 def carries(call: RecordedRpc, selects: Callable[[Operation], bool]) -> bool:

@@ -9,6 +9,7 @@ import pytest
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.metadata import with_setting
 from raftcache.catalog.shard_change import ClosedShard, Split
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, SessionExpired, Unavailable, WrongShard
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
@@ -170,7 +171,7 @@ def test_request_waits_for_a_filling_shard_no_longer_than_for_a_leader() -> None
     nodes.begin_split()
     hold(nodes, is_copy)
     forged = nodes.put(nodes.lead(LOWER), LOW_KEY, stamp=SessionStamp(LOWER, 1, 1))
-    nodes.tick(nodes.settings.leader_timeout_ns // nodes.settings.tick_ns + 1)
+    nodes.tick(nodes.settings.limits.leader_timeout_ns // nodes.settings.raft.tick_ns + 1)
     assert isinstance(forged.result, Unavailable)
 
 
@@ -232,7 +233,7 @@ def test_full_node_does_not_keep_the_closed_parent(monkeypatch: pytest.MonkeyPat
     nodes = loaded()
     nodes.split()
     for node in nodes:
-        node.disk_free = nodes.settings.disk_free_bytes_min // 3
+        node.disk_free = nodes.settings.storage.disk_free_bytes_min // 3
     nodes.until(lambda: not any(node.engine.local(SHARD) for node in nodes), "the parent to be deleted", 40)
 
 
@@ -259,7 +260,7 @@ def test_last_step_gets_more_time_if_a_child_is_always_slow(monkeypatch: pytest.
     job = nodes.begin_split()
     hold(nodes, is_last_copy)
     for _ in range(copy.SHORT_PAUSES + 3):
-        nodes.tick(2 * copy.PAUSE_NS // nodes.settings.tick_ns)
+        nodes.tick(2 * copy.PAUSE_NS // nodes.settings.raft.tick_ns)
         release(nodes, for_good=False)
     assert JobState.DONE is nodes.job(job).state
 
@@ -313,7 +314,7 @@ def test_child_that_takes_no_records_ends_the_attempt(monkeypatch: pytest.Monkey
     job = nodes.begin_split()
     hold(nodes, is_copy)
     kept = nodes.ask(nodes.lead(LOWER), Scan(b""), shard=LOWER)
-    monkeypatch.setattr(copy, "STALL_NS", nodes.settings.tick_ns)
+    monkeypatch.setattr(copy, "STALL_NS", nodes.settings.raft.tick_ns)
     nodes.until(lambda: kept.request.replied, "the attempt to end", 10)
     assert (1, WrongShard) == (nodes.job(job).retries, type(kept.result))
 
@@ -359,7 +360,7 @@ def test_write_in_a_session_of_an_unknown_shard_waits_for_the_metadata() -> None
     """A node that has missed a split keeps a write in a child's session until it has learned of that child. A session
     of a shard that never appears counts as expired.
     """
-    nodes = SplitCluster(leader_timeout_ns=EngineSettings().leader_timeout_ns)
+    nodes = SplitCluster(leader_timeout_ms=LimitsSection().leader_timeout_ms)
     join(nodes, nodes.add(), nodes[1])
     set_setting(nodes, "balance", "off")
     set_setting(nodes, "split.retention", "1s")

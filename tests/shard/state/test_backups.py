@@ -97,7 +97,7 @@ def test_copies_give_way_to_a_full_disk(nodes: InProcessCluster) -> None:
     """A nearly full disk drops its backup copies and refuses new ones, before it has to refuse writes."""
     node = follower(nodes)
     copy = copied(nodes, node)
-    node.disk_free = 2 * node.engine.settings.disk_free_bytes_min - 1
+    node.disk_free = 2 * node.engine.settings.storage.disk_free_bytes_min - 1
     nodes.tick()
     with pytest.raises(PreconditionFailed, match="nearly full"):
         ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)

@@ -2,7 +2,6 @@
 
 import errno
 import itertools
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -22,6 +21,7 @@ from tests.framework.fakes.state import EngineProfile, PagedEngine, simulated_st
 from tests.framework.nodes import cluster as nodes_module
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, value
+from tests.framework.settings import with_settings
 
 Begun = list[OnDone]
 
@@ -290,7 +290,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
 
     # Nothing is held to begin with.
     checkpoint_all(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
-    engine.checkpointer._settings = replace(settings, log_bytes_max=1)
+    engine.checkpointer._settings = with_settings(settings, log_bytes_max=1)
     nodes.tick(20)
     engine.checkpointer._settings = settings
     # Then one shard holds all that another writes, and two have only just been written to.
@@ -302,14 +302,14 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         nodes.put(node, keys[shard], bytes(100))
     checkpoint_all(SHARD, ShardId(2), *late)
     kept = [node.replica(shard).log.start_index for shard in late]
-    engine.checkpointer._settings = replace(settings, log_bytes_max=wal.log_bytes - 1)
+    engine.checkpointer._settings = with_settings(settings, log_bytes_max=wal.log_bytes - 1)
     with monkeypatch.context() as patch:
         patch.setattr(engine.wal, "delete_unneeded_segments", lambda: None)
         nodes.tick(10)
         assert wal.bytes_needed() < wal.log_bytes, "one let go, and nothing is collected yet"
     assert kept == [node.replica(shard).log.start_index for shard in late]
     nodes.tick(10)
-    assert wal.log_bytes <= engine.checkpointer._settings.log_bytes_max // 2
+    assert wal.log_bytes <= engine.checkpointer._settings.storage.log_bytes_max // 2
 
 
 @pytest.mark.slow
@@ -637,11 +637,11 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     sent.clear()
     progress.pending_snapshot = Index(0)
     settings = engine.settings
-    engine.checkpointer._settings = replace(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
+    engine.checkpointer._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
     assert needed(replica) == last
-    engine.checkpointer._settings = replace(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
+    engine.checkpointer._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
     assert needed(replica) == 2
-    leader.disk_free = 2 * settings.disk_free_bytes_min - 1
+    leader.disk_free = 2 * settings.storage.disk_free_bytes_min - 1
     assert needed(replica) == last
     engine.checkpointer._settings, leader.disk_free = settings, 1 << 40
     nodes.away(follower)

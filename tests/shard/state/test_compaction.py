@@ -1,7 +1,6 @@
 """A database whose file is mostly unused is replaced by a compact copy, without a client noticing."""
 
 import errno
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -14,6 +13,7 @@ from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, value
+from tests.framework.settings import with_settings
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +70,7 @@ def test_copy_is_dropped_when_the_log_after_it_must_go() -> None:
     fill_and_empty(nodes, node)
     nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
     nodes.put(node, KEY, b"after the copy")
-    node.engine.checkpointer._settings = replace(node.engine.settings, log_bytes_max=1)
+    node.engine.checkpointer._settings = with_settings(node.engine.settings, log_bytes_max=1)
     node.engine.checkpointer.begin(node.replica())
     nodes.run()
     assert [] == node.engine.compactor.indexes_needed(node.replica())
@@ -105,7 +105,7 @@ def test_compaction_may_use_the_reserve_of_the_disk() -> None:
 @pytest.mark.parametrize(("free_bytes", "resumes"), [(200_000, True), (150_000, False)])
 def test_deletes_make_room_for_writes_on_a_full_disk(free_bytes: int, resumes: bool) -> None:
     """Writes resume in the pages of deleted keys although the disk stays as full, unless half of its reserve is gone."""
-    nodes = InProcessCluster(1, settings=replace(SETTINGS, disk_free_bytes_min=320_000))
+    nodes = InProcessCluster(1, settings=with_settings(SETTINGS, disk_free_bytes_min=320_000))
     node = nodes.lead()
     node.replica().state._live.profile = EngineProfile()  # type: ignore[attr-defined]
     for number in range(60):

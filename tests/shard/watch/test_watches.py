@@ -72,7 +72,7 @@ def test_a_node_that_is_cut_off_says_so(at: int) -> None:
     stream = watching(nodes[at])
     nodes.isolate(nodes[at])
     timeouts = 3 if at == LEADER else 1
-    nodes.tick(timeouts * nodes.settings.election_timeout_ticks + 2)
+    nodes.tick(timeouts * nodes.settings.raft.election_timeout_ticks + 2)
     assert "no contact with a leader" in stream.last.error.message
     assert put_many(nodes, 2, 1) == resumed(nodes[OTHER], stream).keys()
 
@@ -128,7 +128,7 @@ def test_a_slow_watcher_is_held_back_then_ended_with_its_position(at: int) -> No
     nodes.tick(20)
     assert sum(map(len, deaf.unread)) < gateway_watch.UNSENT_BYTES_MAX + PAGE_BYTES
     assert keys == slow.keys()
-    nodes.tick(hub.PAUSE_NS_MAX // nodes.settings.tick_ns)
+    nodes.tick(hub.PAUSE_NS_MAX // nodes.settings.raft.tick_ns)
     assert ("", "OVERLOADED") == (slow.last.error.reason, deaf.last.error.reason)
     assert keys == deaf.keys() + resumed(nodes[at], deaf).keys()
 

@@ -165,7 +165,7 @@ class ClientCacheChecker:
     def check_wait(self, operation: Operation, ticks: int) -> None:
         """Checks that one leader may hold a write back for so many of its ticks."""
         world = self._world
-        if (ticks - SLACK_TICKS) * world.settings.tick_ns > world.plan.delegation_ms * MS:
+        if (ticks - SLACK_TICKS) * world.settings.raft.tick_ns > world.plan.delegation_ms * MS:
             world.fail("cache: long wait", f"{operation} has waited for {ticks} ticks")
 
     def leftovers(self) -> list[str]:

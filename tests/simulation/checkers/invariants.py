@@ -205,7 +205,7 @@ class InvariantChecker:
         """
         plan = self._world.plan
         slow_ms = max((fault.number for fault in plan.faults if fault.kind == "slow link"), default=0)
-        slack_ns = 2 * plan.settings.election_timeout_ticks * plan.settings.tick_ns + (plan.delay_ms_max + slow_ms) * MS
+        slack_ns = 2 * plan.settings.raft.election_timeout_ns + (plan.delay_ms_max + slow_ms) * MS
         acknowledged = self.log(shard).acknowledgements
         before = bisect_left(acknowledged, (as_of_ns - slack_ns, 0))
         newest = acknowledged[before - 1][1] if before else 0

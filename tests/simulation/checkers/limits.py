@@ -25,7 +25,7 @@ def over_limits(engine: Engine) -> list[str]:
         if value > limit:
             found.append(f"{what}: {value}, at most {limit}")
 
-    hold("requests in flight", len(engine.pending), settings.in_flight_requests_max)
+    hold("requests in flight", len(engine.pending), settings.limits.in_flight_requests_max)
     if len(engine.log._batch) > READIES_HELD_MAX:
         # A `Ready` that must be synced is never dropped, so those may exceed the limit. They are counted apart.
         promises = sum(not ready.must_sync for _, ready in engine.log._batch)
@@ -34,17 +34,17 @@ def over_limits(engine: Engine) -> list[str]:
     hold("recent entries of all logs", engine.wal.cache.bytes_held, WAL.cache_bytes_max)
     # Allow four times the bytes that trigger a checkpoint: as much again may arrive while one is written, and twice
     # that in the pause after it.
-    held = len(engine.replicas) * 4 * (settings.log_bytes_per_checkpoint + settings.trailing_log_bytes)
+    held = len(engine.replicas) * 4 * (settings.storage.log_bytes_per_checkpoint + settings.storage.trailing_log_bytes)
     hold("log", engine.wal.log_bytes, held + WAL.pinned_bytes_max + SEGMENTS_SPARE * WAL.segment_bytes)
     transfers = sum(len(each.receivers) for each in engine.snapshots._outgoing.values())
-    hold("snapshots on their way out", transfers, settings.snapshots_out_max)
+    hold("snapshots on their way out", transfers, settings.raft.snapshots_out_max)
     for replica in engine.replicas.values():
         raft, name = replica.raft, f"replica {replica.replica_id}, "
         # Raft takes one entry of any size while nothing else is uncommitted, or that entry could never be proposed.
         if len(raft._uncommitted) > 1:
-            hold(name + "uncommitted bytes", raft._uncommitted_bytes, settings.uncommitted_bytes_max + SLACK_BYTES)
+            hold(name + "uncommitted bytes", raft._uncommitted_bytes, settings.raft.uncommitted_bytes_max + SLACK_BYTES)
         hold(name + "recent entries", raft.log._recent_bytes, RECENT_BYTES_MAX + SLACK_BYTES)
-        hold(name + "reads", len(raft._reads) + len(raft._forwarded), settings.reads_pending_max)
+        hold(name + "reads", len(raft._reads) + len(raft._forwarded), settings.raft.reads_pending_max)
         for peer, progress in raft.progress.items():
-            hold(f"{name}in flight to {peer}", len(progress.inflights), settings.inflight_messages_max)
+            hold(f"{name}in flight to {peer}", len(progress.inflights), settings.raft.inflight_messages_max)
     return found

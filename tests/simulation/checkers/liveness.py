@@ -98,9 +98,9 @@ def _refill_ms(world: World) -> int:
         for replica in engine.replicas.values()
         if (floor := replica.raft.vote_floor) is not None and floor[1] != OPEN_END
     ]
-    if settings.committed_bytes_per_ready > 1 or not missing:
+    if settings.raft.committed_bytes_max_per_ready > 1 or not missing:
         return 0
-    return 2 * max(missing) * settings.tick_ns // MS + BOUND_MS // 2
+    return 2 * max(missing) * settings.raft.tick_ns // MS + BOUND_MS // 2
 
 
 def choose_core(world: World) -> frozenset[NodeId]:

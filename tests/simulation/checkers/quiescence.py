@@ -38,8 +38,8 @@ class QuiescenceChecker:
             if self._is_cut_off(engine, replica):
                 ticks = self._cut_off_ticks[replica] = before.get(replica, 0) + 1
                 slow_ms = max((fault.number for fault in world.plan.faults if fault.kind == "slow link"), default=0)
-                on_its_way_ticks = 2 * (world.plan.delay_ms_max + slow_ms) * MS // settings.tick_ns + 2
-                if ticks > settings.election_timeout_ticks + on_its_way_ticks:
+                on_its_way_ticks = 2 * (world.plan.delay_ms_max + slow_ms) * MS // settings.raft.tick_ns + 2
+                if ticks > settings.raft.election_timeout_ticks + on_its_way_ticks:
                     world.fail(
                         "quiesced too long", f"replica {replica.replica_id} of shard {replica.shard}, for {ticks} ticks"
                     )

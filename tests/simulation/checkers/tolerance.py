@@ -129,4 +129,4 @@ def _propose_blank(node: SimulatedNode, replica: Replica) -> None:
 def _pass_timeouts(world: World, count: int) -> None:
     """Runs the world for `count` election timeouts of its slowest node."""
     tick_ns = max(node.tick_ns for node in world.nodes.values())
-    world.run_until(world.now_ns + count * world.settings.election_timeout_ticks * tick_ns)
+    world.run_until(world.now_ns + count * world.settings.raft.election_timeout_ticks * tick_ns)

@@ -231,7 +231,7 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
         case "slow disk":
             until = world.now_ns + fault.for_ms * MS
             node.disk_slow_until = max(node.disk_slow_until, until)
-            if world.settings.sync_inline_below_ns >= 0:
+            if world.settings.storage.sync_inline_below_us >= 0:
                 # The node syncs on its event loop, so a slow disk pauses the loop.
                 node.paused_until = max(node.paused_until, until)
         case "pause":

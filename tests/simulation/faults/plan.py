@@ -21,8 +21,9 @@ from functools import partial
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
-from raftcache.shard.settings import MS, EngineSettings
+from raftcache.shard.settings import EngineSettings
 from tests.framework.fakes.state import EngineProfile
+from tests.framework.settings import with_settings
 from tests.simulation.faults.damage import DAMAGE
 
 SAFETY_MS = 8_000
@@ -405,10 +406,10 @@ def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, plann
 
 def _with_lasting_fault(plan: Plan, fault: str) -> Plan:
     # Without a trailing log, a follower needs a snapshot once it has missed a single entry.
-    settings = replace(plan.settings, trailing_log_bytes=0) if fault.endswith("snapshots") else plan.settings
+    settings = with_settings(plan.settings, trailing_log_bytes=0) if fault.endswith("snapshots") else plan.settings
     if fault == "hanging disk":
         # A sync on the loop takes no simulated time, so the disk would begin to hang only after the status was read.
-        settings = replace(settings, sync_inline_below_ns=-1)
+        settings = with_settings(settings, sync_inline_below_us=-1)
     return replace(plan, lasting_fault=fault, settings=settings)
 
 
@@ -442,7 +443,7 @@ def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         plan,
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         read_leases=True,
-        settings=replace(plan.settings, election_timeout_ticks=draw.choice([5, 5, 10]), heartbeat_ticks=1),
+        settings=with_settings(plan.settings, election_timeout_ticks=draw.choice([5, 5, 10]), heartbeat_ticks=1),
         clones=False,
         flips_node=0,
         features=(),
@@ -469,8 +470,8 @@ def reading_at_followers(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
     return replace(
         plan,
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
-        settings=replace(
-            plan.settings, election_timeout_ticks=5, heartbeat_ticks=1, sync_inline_below_ns=-1, push_commits=False
+        settings=with_settings(
+            plan.settings, election_timeout_ticks=5, heartbeat_ticks=1, sync_inline_below_us=-1, push_commits=False
         ),
         nodes=3,
         spares=1,
@@ -512,7 +513,7 @@ def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
     script.every(3_000, lambda t: Fault(t, "lose state", draw.randint(1, 3), number=draw.getrandbits(8)))
     script.every(2_500, lambda t: Fault(t, "refuse state", victim, number=draw.getrandbits(8)))
     script.every(700, lambda t: Fault(t, "flip", victim, how="checkpoint", number=draw.getrandbits(30)))
-    settings = replace(
+    settings = with_settings(
         plan.settings,
         election_timeout_ticks=5,
         heartbeat_ticks=1,
@@ -549,12 +550,13 @@ def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
 def splitting(seed: int) -> Plan:
     """Returns a short plan with many splits for its CPU time: a fast cluster, and no faults but those aimed at them."""
     draw, plan = random.Random(f"mostly splits {seed}"), _draw_plan(seed, 5_000)
-    settings = EngineSettings(
+    settings = with_settings(
+        EngineSettings(),
         election_timeout_ticks=5,
         heartbeat_ticks=1,
         quiesce_after_ticks=draw.choice([0, 3]),
         log_bytes_per_checkpoint=draw.choice([2_000, 1 << 20, 1 << 20]),
-        sync_inline_below_ns=-1,
+        sync_inline_below_us=-1,
     )
     plan = replace(
         plan,
@@ -649,7 +651,9 @@ def with_lost_writes(plan: Plan) -> Plan:
         ),
     )
     # Records must leave the memtable to be lost, and only the scrub finds those that nobody reads.
-    settings = replace(plan.settings, memtable_bytes=draw.choice([1, 1, 1, 3_000]), scrub_bytes_per_second=16 << 20)
+    settings = with_settings(
+        plan.settings, memtable_bytes=draw.choice([1, 1, 1, 3_000]), scrub_bytes_per_second=16 << 20
+    )
     return replace(plan, settings=settings, faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)))
 
 
@@ -679,11 +683,12 @@ def _for_caches(seed: int, safety_ms: int, scenario: str) -> Plan:
         _draw_plan(seed, safety_ms),
         faults=tuple(script.faults),
         cache_scenario=scenario,
-        settings=EngineSettings(
+        settings=with_settings(
+            EngineSettings(),
             election_timeout_ticks=5,
             heartbeat_ticks=1,
             quiesce_after_ticks=draw.choice([0, 3]),
-            sync_inline_below_ns=-1,
+            sync_inline_below_us=-1,
         ),
         nodes=3,
         spares=0,
@@ -737,8 +742,12 @@ def targeted(seed: int, name: str) -> Plan:
     plan = replace(
         _draw_plan(seed, 5_000),
         faults=(),
-        settings=EngineSettings(
-            election_timeout_ticks=5, heartbeat_ticks=1, quiesce_after_ticks=0, sync_inline_below_ns=-1
+        settings=with_settings(
+            EngineSettings(),
+            election_timeout_ticks=5,
+            heartbeat_ticks=1,
+            quiesce_after_ticks=0,
+            sync_inline_below_us=-1,
         ),
         nodes=3,
         spares=0,
@@ -794,7 +803,7 @@ def _damaged_node(plan: Plan, script: _Script, *, target: str, kinds: tuple[str,
 
 def _lost_writes(plan: Plan, script: _Script, *, features: tuple[str, ...]) -> Plan:
     """One node after the other loses writes of its databases while one of the `features` runs."""
-    settings = replace(plan.settings, log_bytes_per_checkpoint=script.draw.choice([2_000, 1 << 20]))
+    settings = with_settings(plan.settings, log_bytes_per_checkpoint=script.draw.choice([2_000, 1 << 20]))
     plan = with_lost_writes(replace(plan, settings=settings, budget="minority"))
     script.faults += plan.faults
     return replace(plan, features=(script.draw.choice(features),), clients=0)
@@ -876,7 +885,9 @@ def _snapshots(plan: Plan, script: _Script) -> Plan:
     """One node keeps losing its state and gets snapshots, while clients write under sessions."""
     node = script.draw.randint(1, 3)
     script.faults += [Fault(at_ms, "refuse state", node, number=1) for at_ms in (2_000, 4_000)]
-    return replace(plan, settings=replace(plan.settings, log_bytes_per_checkpoint=2_000), flips_node=node, counters=1)
+    return replace(
+        plan, settings=with_settings(plan.settings, log_bytes_per_checkpoint=2_000), flips_node=node, counters=1
+    )
 
 
 def _lagging_follower(plan: Plan, script: _Script, *, feature: str) -> Plan:
@@ -940,7 +951,7 @@ def _restarted_children(plan: Plan, script: _Script) -> Plan:
     """The children of splits take checkpoints while they are filled, and all nodes restart before the children open."""
     script.faults.append(Fault(0, "crash all", for_ms=10, how=script.draw.choice(ENDS), step="comparing"))
     plan = _repeated_imports(plan, script)
-    settings = replace(plan.settings, log_bytes_per_checkpoint=500)
+    settings = with_settings(plan.settings, log_bytes_per_checkpoint=500)
     return replace(plan, settings=settings, repeats_imports=False, safety_ms=3_500)
 
 
@@ -1077,7 +1088,7 @@ def with_quiescing(plan: Plan) -> Plan:
     faults.append(Fault(draw.randrange(2_500, 4_000), kind, node, to=to, for_ms=5_000))
     return replace(
         plan,
-        settings=replace(plan.settings, quiesce_after_ticks=draw.choice([1, 1, 3])),
+        settings=with_settings(plan.settings, quiesce_after_ticks=draw.choice([1, 1, 3])),
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
         features=draw.choice([(), (), plan.features]),
         operate_every_ms=5 * plan.operate_every_ms,
@@ -1156,7 +1167,7 @@ def _with_damage(plan: Plan, budget: str) -> Plan:
         plan,
         budget=budget,
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
-        settings=replace(plan.settings, scrub_bytes_per_second=draw.choice([16 << 20, 64 << 20])),
+        settings=with_settings(plan.settings, scrub_bytes_per_second=draw.choice([16 << 20, 64 << 20])),
         pause_ms_max=120,
         clients=2,
         counters=1,
@@ -1213,7 +1224,7 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
     )
     if plan.degraded:
         # A sync on the loop takes no simulated time. And where the disk stays full, or hangs, the others must be a majority.
-        settings = replace(plan.settings, sync_inline_below_ns=-1)
+        settings = with_settings(plan.settings, sync_inline_below_us=-1)
         left_out = plan.left_out if plan.degraded == "slow disk" else "none"
         plan = replace(plan, settings=settings, left_out=left_out)
     faults = list(_faults(plan, draw))
@@ -1248,11 +1259,12 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
 
 
 def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
-    leader_timeout_ns = draw.choice([300, 1_000]) * MS
+    leader_timeout_ms = draw.choice([300, 1_000])
     # An election timeout below the round-trip time elects no leader, and the seed would test nothing.
     election_timeout_ticks = 10 if slow else draw.choice([5, 5, 10])
-    return EngineSettings(
-        leader_timeout_ns=leader_timeout_ns,
+    return with_settings(
+        EngineSettings(),
+        leader_timeout_ms=leader_timeout_ms,
         election_timeout_ticks=election_timeout_ticks,
         heartbeat_ticks=election_timeout_ticks // 5,
         quiesce_after_ticks=0,
@@ -1263,10 +1275,10 @@ def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
         batches_in_flight_max=draw.choice([1, 2, 4]),
         read_rounds_in_flight_max=draw.choice([1, 1, 3]),
         entry_commands_max=draw.choice([1, 3, 100]),
-        sync_inline_below_ns=draw.choice([-1, -1, 1_000_000]),
+        sync_inline_below_us=draw.choice([-1, -1, 1_000]),
         append_bytes_max=draw.choice([1, 200, 1 << 20]),
         inflight_messages_max=draw.choice([1, 3, 256]),
-        committed_bytes_per_ready=(page_bytes := draw.choice([1, 500, 4 << 20])),
+        committed_bytes_max_per_ready=(page_bytes := draw.choice([1, 500, 4 << 20])),
         # One command in a turn: everything else then happens in the middle of entries.
         apply_bytes_per_turn=1 if page_bytes == 500 else 8 << 20,
         uncommitted_bytes_max=draw.choice([500, 64 << 20]),

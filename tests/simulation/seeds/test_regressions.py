@@ -14,6 +14,7 @@ import pytest
 
 from raftcache.ids import Index, NodeId, ShardId
 from raftcache.shard.settings import MS, EngineSettings
+from tests.framework.settings import with_settings
 from tests.simulation.checkers.convergence import run_until
 from tests.simulation.checkers.liveness import BOUND_MS, TIMEOUT_NS, Probe, heal_a_majority
 from tests.simulation.faults.plan import HOUR_MS, Plan
@@ -89,15 +90,15 @@ def follower_of(world: World) -> SimulatedNode:
 
 
 def test_a_backlog_is_applied_without_waiting_for_ticks() -> None:
-    """A replica that comes back applies page after page (`committed_bytes_per_ready`), and not one page per heartbeat."""
-    world = started(calm_plan(EngineSettings(committed_bytes_per_ready=1)), writes=50)
+    """A replica that comes back applies page after page (`committed_bytes_max_per_ready`), and not one page per heartbeat."""
+    world = started(calm_plan(with_settings(EngineSettings(), committed_bytes_max_per_ready=1)), writes=50)
     victim = follower_of(world)
     victim.end("a kill", "kill", 10)
     victim.restart()
     raft = victim.engine.local(SHARD).raft
     assert raft.applied < 10
     advance_until(world, lambda: raft.commit > 50)
-    world.run_until(world.now_ns + world.settings.tick_ns)
+    world.run_until(world.now_ns + world.settings.raft.tick_ns)
     assert raft.commit == raft.applied
 
 
@@ -130,7 +131,7 @@ def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
 
 def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
     """A shard commits again although its leader's disk hangs while that node still sends heartbeats."""
-    world = started(calm_plan(EngineSettings(sync_inline_below_ns=-1)))
+    world = started(calm_plan(with_settings(EngineSettings(), sync_inline_below_us=-1)))
     [(node, replica)] = world.leaders_of(SHARD)
     node.degraded = "hanging disk"
     world.heal(frozenset(world.nodes))
@@ -141,7 +142,7 @@ def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
 
 def test_a_shard_that_answers_slowly_is_alive() -> None:
     """The liveness probe succeeds in a shard in which every write takes longer than its first timeout."""
-    world = started(calm_plan(EngineSettings(election_timeout_ticks=20)))
+    world = started(calm_plan(with_settings(EngineSettings(), election_timeout_ticks=20)))
     world.slow = dict.fromkeys(permutations(world.nodes, 2), TIMEOUT_NS * 3 // 4)
     began_ns = world.now_ns
     write(world)
@@ -151,7 +152,7 @@ def test_a_shard_that_answers_slowly_is_alive() -> None:
 @pytest.mark.slow
 def test_logs_that_refill_one_entry_in_each_tick_are_alive() -> None:
     """The liveness check waits beyond its bound while all replicas of a shard fetch their entries one by one."""
-    world = started(calm_plan(EngineSettings(committed_bytes_per_ready=1)), writes=150)
+    world = started(calm_plan(with_settings(EngineSettings(), committed_bytes_max_per_ready=1)), writes=150)
     world.run_until(world.now_ns + 2_000 * MS)
     for node in world.nodes.values():
         log, index = node.engine.local(SHARD).log, Index(5 * node.node)
@@ -193,7 +194,7 @@ def test_a_livelock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_the_age_of_a_forwarded_read_may_come_from_a_slower_clock() -> None:
     """A node with a fast clock forwards stale reads to a cut-off replica with a slow clock, whose ages pass."""
-    settings = EngineSettings(election_timeout_ticks=5, heartbeat_ticks=1)
+    settings = with_settings(EngineSettings(), election_timeout_ticks=5, heartbeat_ticks=1)
     plan = replace(calm_plan(settings), nodes=4, clock_drift_percent=20)
     gateway = next(node.node for node in started(plan).nodes.values() if node.engine.local(SHARD) is None)
     world = started(replace(plan, fast_clock_node=gateway))

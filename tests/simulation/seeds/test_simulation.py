@@ -51,7 +51,7 @@ def test_these_seeds_are_worth_running() -> None:
     kinds = {fault.kind for plan in plans for fault in plan.faults}
     assert len(kinds) >= 20, sorted(kinds)
     assert 10 <= sum(plan.operate_every_ms > 0 for plan in plans)
-    assert 10 <= sum(plan.settings.sync_inline_below_ns < 0 for plan in plans)
+    assert 10 <= sum(plan.settings.storage.sync_inline_below_us < 0 for plan in plans)
     assert 3 <= sum(plan.flips_node > 0 for plan in plans)
     assert {"down", "cut", "none"} == {plan.left_out for plan in plans}
 

@@ -19,7 +19,7 @@ from faults.scenarios.exchange import Exchange
 from faults.scenarios.hashes import Hashes
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
 from faults.scenarios.scenario import Scenario
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.config.settings import RedisSection
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE
@@ -57,10 +57,10 @@ class ScenarioWorkload(Feature):
         """The objects that still need their final read, or None until the clients' other operations have ended."""
         draw = random.Random(f"redis {world.seed}")
         # No simulated time passes within a turn. Without a time budget, long work pauses wherever it can.
-        turn_ns = draw.choice([0, RedisSettings().turn_ns])
+        turn_us = draw.choice([0, RedisSection().turn_us])
         kind = draw.choice(self.database_kinds)
-        world.redis_settings = RedisSettings(
-            deadline_ms=draw.choice([1_500, 4_000]), turn_ns=turn_ns, database_kind=kind
+        world.redis_settings = RedisSection(
+            deadline_ms=draw.choice([1_500, 4_000]), turn_us=turn_us, database_kind=kind
         )
 
     def start(self) -> None:

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Literal
 from raftcache.client.local_cache.protocol import CacheProtocol
 from raftcache.client.local_cache.store import CopyStore
 from raftcache.client.model.results import Entry
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.cache import TOKEN_BYTES, CacheStream
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.server.listeners import build_routes
 from raftcache.shard.settings import MS
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.v1.cache_pb2 import CacheRequest, CacheResponse
 from tests.framework.gateway.memory_node import call_of
 from tests.simulation.world.event_kinds import EventKind
@@ -123,7 +123,7 @@ class _Stream:
         self._wake_ns = math.inf
         self._unread: deque[bytes | None] = deque()
         """The responses in the client's socket. None stands for the end of the stream."""
-        gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, KvLimits(), GatewaySettings())
+        gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, LimitsSection(), GatewaySettings())
         self._handler = CacheStream(gateway, lambda: node.engine.client_caches, call_of("Cache", b""), self)
         self.write([protocol.hello(self.token)])
         self._to_node(partial(self._world.caches.on_hello, node, token=self.token, previous_token=previous_token))

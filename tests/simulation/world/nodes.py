@@ -23,7 +23,6 @@ from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.env import Env
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import MS
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.background import do_nothing
 from raftcache.storage.state.store import StateStore
@@ -165,7 +164,7 @@ class SimulatedNode:
         """The number of the log segment in whose provably synced part a bit was flipped, or -1."""
         slower = world.plan.slow_node_ticks if node == 1 else 0
         self._quiescence = QuiescenceChecker(world)
-        self.tick_ns = world.settings.tick_ns * (100 + slower) // speed_percent
+        self.tick_ns = world.settings.raft.tick_ns * (100 + slower) // speed_percent
         self._soon_ns = 0
         self.degraded = world.plan.degraded if node == 1 else ""
 
@@ -197,7 +196,6 @@ class SimulatedNode:
         observer = WorldObserver(self)
         env = Env(
             settings=world.settings,
-            limits=KvLimits(),
             clock=self.clock,
             random=make_random(self.random.getrandbits(64)),
             network=self.network,

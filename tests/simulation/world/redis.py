@@ -16,13 +16,12 @@ from raftcache.auth.hashing import TOKEN_PREFIX, token_digest, token_id_of
 from raftcache.auth.password_verifier import PasswordVerifier
 from raftcache.auth.roles import Role
 from raftcache.auth.table import AuthTable, Token
+from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.server import RedisServer
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.node.auth_sync import AuthSync
 from raftcache.server.listeners import build_routes
-from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.auth import FAR_FUTURE_MS, ManualHashScheduler
 from tests.simulation.world.event_kinds import EventKind
 
@@ -57,20 +56,20 @@ def table_with_users(roles: dict[str, Role]) -> AuthTable:
 class SimulatedRedis:
     """The Redis server of one node process. It is also the server's event loop (`CallbackLoop`)."""
 
-    def __init__(self, node: SimulatedNode, settings: RedisSettings, call_soon: Callable[[Callable[[], None]], None]):
+    def __init__(self, node: SimulatedNode, settings: RedisSection, call_soon: Callable[[Callable[[], None]], None]):
         process = node.server
         assert process is not None, "the Redis server belongs to a running process"
         self.node, self._call_soon, self._pauses = node, call_soon, not settings.turn_ns
         self.sockets: dict[SimulatedSocket, None] = {}
         """The open sockets of its clients, oldest first."""
-        limits = KvLimits(collection_page_bytes=node.world.page_bytes)
+        limits = LimitsSection(collection_page_bytes=node.world.page_bytes)
         clock = node.clock
         authorizer = Authorizer(clock, PasswordVerifier(clock, ManualHashScheduler()), AuditLog(_ignore, clock))
         if node.world.auth.enabled:
             sync = AuthSync(process, authorizer, grace_ms=AUTH_GRACE_MS)
             self.call_later(0, lambda: self._tick(sync))
         gateway = Gateway(process, build_routes(process, ""), clock, limits, GatewaySettings(), authorizer)
-        limiter = ClientLimiter(ClientLimits(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=_raise)
+        limiter = ClientLimiter(Config(), node.clock, on_ended=_ignore, on_refused=_ignore, on_bug=_raise)
         self.server = RedisServer(gateway, process, limiter, settings, self)
         self.listener = ClientListener(limiter, self.server.connect)
 

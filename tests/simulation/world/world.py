@@ -25,7 +25,7 @@ from zlib import crc32
 
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import initial_metadata
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.config.settings import RedisSection
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
@@ -100,7 +100,7 @@ class World:
         """The users with which the cluster begins, which a workload may set. Only the Redis servers check them."""
         self.on_backup: list[Callable[[BackupArchive, int], None]] = []
         """The functions that get each complete backup, and the time at which it began."""
-        self.redis_settings: RedisSettings | None = None
+        self.redis_settings: RedisSection | None = None
         """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
         self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
         """The size of the pages of Redis collections. Small ones make deep trees."""

@@ -2,11 +2,11 @@
 
 import pytest
 
-from raftcache import config
+from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge, ConfigError, CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_KEY_BYTES_MAX
-from raftcache.statemachine.model.limits import CEILINGS, KEY_BYTES_CEILING, KvLimits, check_ranges
+from raftcache.statemachine.model.limits import CEILINGS, check_ranges, session_limits_of
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
@@ -29,7 +29,7 @@ from raftcache.statemachine.operations import (
     Transaction,
 )
 
-LIMITS = KvLimits(key_bytes_max=10, value_bytes_max=20, transaction_operations_max=3, transaction_bytes_max=50)
+LIMITS = LimitsSection(key_bytes_max=10, value_bytes_max=20, transaction_operations_max=3, transaction_bytes_max=50)
 EXISTS = ConditionKind.EXISTS
 
 
@@ -201,22 +201,22 @@ def test_invalid_stamps_are_refused(stamp: SessionStamp) -> None:
 )
 def test_each_limit_may_be_what_the_format_holds_and_not_one_more(name: str, ceiling: int) -> None:
     """Each limit may be set to its ceiling, and one more is a `ConfigError`."""
-    assert ceiling == getattr(KvLimits(**{name: ceiling}), name)
+    assert ceiling == getattr(session_limits_of({name: ceiling}), name)
     with pytest.raises(ConfigError, match=name):
-        KvLimits(**{name: ceiling + 1})
+        session_limits_of({name: ceiling + 1})
 
 
 def test_limits_above_their_ceiling_are_refused() -> None:
     """A limit that the format cannot hold is a configuration error that names it."""
     with pytest.raises(ConfigError, match=r"limits\.key_bytes_max is 65537; it must lie in \[1, 65536\]"):
-        KvLimits(key_bytes_max=65537)
+        session_limits_of({"key_bytes_max": 65537})
     with pytest.raises(ConfigError, match="session_window"):
-        KvLimits(session_window=0)
+        session_limits_of({"session_window": 0})
     with pytest.raises(ConfigError, match="push"):
-        KvLimits(session_reply_bytes_max=2, session_reply_bytes_total_max=1)
+        session_limits_of({"session_reply_bytes_max": 2, "session_reply_bytes_total_max": 1})
 
 
 def test_the_longest_key_fits_the_records() -> None:
     """The record prefix plus the longest stored key is below LMDB's maximum key length."""
     assert len(DEFAULT_PREFIX) + len(stored_key(bytes(KEY_BYTES_CEILING))) < RECORD_KEY_BYTES_MAX
-    assert CEILINGS.key_bytes_max == KEY_BYTES_CEILING == config.KEY_BYTES_CEILING
+    assert CEILINGS.key_bytes_max == KEY_BYTES_CEILING

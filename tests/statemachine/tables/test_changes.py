@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftcache.config.settings import TRANSACTION_OPERATIONS_CEILING
 from raftcache.errors import Corruption
 from raftcache.ids import Index
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
-from raftcache.statemachine.model.limits import TRANSACTION_OPERATIONS_CEILING
 from raftcache.statemachine.operations import (
     CompareAndSwap,
     Delete,

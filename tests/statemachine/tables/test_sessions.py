@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import NO_USER, Index, Revision, Slot, UserId
 from raftcache.statemachine import write_back
 from raftcache.statemachine.codec import encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import seal
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, first_revision
 from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
@@ -132,7 +132,7 @@ def test_numbers_in_the_window_come_in_any_order(shard: Shard) -> None:
 
 def test_numbers_outside_the_window_are_refused() -> None:
     """Acknowledged numbers and numbers too far ahead get SESSION_WINDOW, and change nothing."""
-    shard = Shard(limits=KvLimits(session_window=4))
+    shard = Shard(limits=LimitsSection(session_window=4))
     session = shard.open()
     assert isinstance(shard.one(Increment(b"n"), SessionStamp(session, 4, 1)), IncrementResult)
     ahead = shard.refused(Increment(b"n"), SessionStamp(session, 5, 1))
@@ -221,7 +221,7 @@ def test_session_ids_come_from_the_log_position(shard: Shard) -> None:
 @pytest.mark.parametrize("reloaded", [False, True])
 def test_the_least_recently_used_session_makes_space(reloaded: bool) -> None:
     """One session too many pushes out the one whose last command is the oldest, also after a reload."""
-    shard = Shard(limits=KvLimits(sessions_max=3))
+    shard = Shard(limits=LimitsSection(sessions_max=3))
     first, second, third = (shard.open() for _ in range(3))
     shard.one(Put(b"k", b""), SessionStamp(first, 1, 1))
     if reloaded:
@@ -238,7 +238,7 @@ def test_a_session_full_of_replies_takes_no_new_commands() -> None:
     """A session at its limit of reply bytes refuses new commands until it acknowledges replies, but still serves
     retries.
     """
-    shard = Shard(limits=KvLimits(session_reply_bytes_max=2 * (REPLY_OVERHEAD_BYTES + 11)))
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=2 * (REPLY_OVERHEAD_BYTES + 11)))
     session = shard.open()
     for sequence in (1, 2):
         shard.one(Put(b"k", b""), SessionStamp(session, sequence, 1))
@@ -252,7 +252,7 @@ def test_a_session_full_of_replies_takes_no_new_commands() -> None:
 def test_too_many_bytes_of_replies_push_out_the_least_recently_used() -> None:
     """When a shard's reply bytes exceed the limit, the least recently used session that holds replies is closed."""
     reply = REPLY_OVERHEAD_BYTES + 11
-    shard = Shard(limits=KvLimits(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
     idle, old, new = (shard.open() for _ in range(3))
     for sequence in range(1, 6):
         shard.one(Put(b"k", b""), SessionStamp(old, sequence, 1))
@@ -268,7 +268,7 @@ def test_too_many_bytes_of_replies_push_out_the_least_recently_used() -> None:
 def test_no_more_sessions_are_pushed_out_than_must_be() -> None:
     """Closing sessions for their reply bytes stops as soon as a tenth of the limit is free."""
     reply = REPLY_OVERHEAD_BYTES + 11
-    shard = Shard(limits=KvLimits(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
     oldest, older, new = (shard.open() for _ in range(3))
     for session, count in ((oldest, 4), (older, 4), (new, 3)):
         for sequence in range(1, count + 1):
@@ -281,7 +281,7 @@ def test_no_more_sessions_are_pushed_out_than_must_be() -> None:
 def test_replies_up_to_the_limit_push_nobody_out() -> None:
     """No session is closed while the reply bytes are exactly at the limit."""
     reply = REPLY_OVERHEAD_BYTES + 11
-    shard = Shard(limits=KvLimits(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
     old, new = (shard.open() for _ in range(2))
     for session in (old, new):
         for sequence in range(1, 6):
@@ -303,7 +303,7 @@ def test_bytes_of_replies_are_the_same_after_a_reload(shard: Shard) -> None:
 
 def test_a_command_may_end_its_own_session() -> None:
     """A command that closes or evicts its own session leaves no reply bytes behind."""
-    shard = Shard(limits=KvLimits(sessions_max=1))
+    shard = Shard(limits=LimitsSection(sessions_max=1))
     session = shard.open()
     assert isinstance(shard.one(CloseSession(session), SessionStamp(session, 1, 1)), WriteResult)
     session = shard.open()
@@ -314,10 +314,10 @@ def test_a_command_may_end_its_own_session() -> None:
 
 def test_session_limits_are_part_of_the_state() -> None:
     """A node that restarts with other settings still refuses what its peers refuse."""
-    shard = Shard(limits=KvLimits(session_window=2))
+    shard = Shard(limits=LimitsSection(session_window=2))
     session = shard.open()
     shard.machine.flush()
-    shard.machine = StateMachine(shard.records, KvLimits(session_window=1000))
+    shard.machine = StateMachine(shard.records, LimitsSection(session_window=1000))
     assert "SESSION_WINDOW" == shard.refused(Put(b"k", b""), SessionStamp(session, 3, 1)).reason
 
 
@@ -338,7 +338,7 @@ def test_damaged_or_missing_sessions_stop_the_start(shard: Shard) -> None:
         else:
             records.put(key, bad)
         with pytest.raises(Corruption):
-            StateMachine(records, KvLimits())
+            StateMachine(records, LimitsSection())
         assert not verify(records).ok
 
 
@@ -349,7 +349,7 @@ def test_a_session_of_a_newer_release_stops_the_start(shard: Shard) -> None:
     record = shard.records.get(key) or b""
     shard.records.put(key, seal(key, bytes([SESSION_VERSION + 1]) + record[1:-8]))
     with pytest.raises(UnsupportedVersion, match=f"version {SESSION_VERSION + 1}"):
-        StateMachine(shard.records, KvLimits())
+        StateMachine(shard.records, LimitsSection())
 
 
 def test_a_session_is_written_again_after_each_flush(shard: Shard) -> None:
@@ -404,7 +404,7 @@ def use(shard: Shard, session: int, sequence: int, operation: Operation | None =
 
 def test_session_to_close_for_a_new_one_is_an_idle_one_or_else_in_the_middle() -> None:
     """To make space, an idle session is closed, or if all are busy, one from the middle of the LRU order."""
-    shard = Shard(limits=KvLimits(sessions_max=9))
+    shard = Shard(limits=LimitsSection(sessions_max=9))
     sessions = [shard.open() for _ in range(8)]
     assert [] == to_close(shard, opening=1)
     sessions.append(shard.open())
@@ -420,7 +420,7 @@ def test_session_to_close_for_a_new_one_is_an_idle_one_or_else_in_the_middle() -
 
 def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
     """When reply bytes run short, the sessions with large replies are closed, not the older small ones."""
-    shard = Shard(limits=KvLimits(session_reply_bytes_max=20_000, session_reply_bytes_total_max=100_000))
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=20_000, session_reply_bytes_total_max=100_000))
     small, large = [[shard.open() for _ in range(count)] for count in (20, 6)]
     shard.one(Put(b"k", bytes(12_000)))
     for session in small:
@@ -442,7 +442,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
     """Applying a run of session puts together gives the same replies and records as applying them one by one."""
     replies_max = data.draw(st.sampled_from([5, 12]))
     replies_total_max = replies_max + data.draw(st.sampled_from([0, 3, 12]))
-    limits = KvLimits(
+    limits = LimitsSection(
         session_window=12,
         session_reply_bytes_max=replies_max * PLAIN_REPLY_BYTES,
         session_reply_bytes_total_max=replies_total_max * PLAIN_REPLY_BYTES,
@@ -522,7 +522,7 @@ def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pyte
     """A flush stores the sessions as they were when it began, even if they are used, closed or opened meanwhile."""
     monkeypatch.setattr(write_back, "STORE_SESSIONS", 1)
     records = MemoryRecords()
-    shard = Shard(limits=KvLimits(sessions_max=6), records=records)
+    shard = Shard(limits=LimitsSection(sessions_max=6), records=records)
     sessions = [shard.open() for _ in range(6)]
     for session in sessions:
         use(shard, session, 1)
@@ -572,7 +572,7 @@ def open_as(shard: Shard, user: UserId) -> int:
 @pytest.mark.parametrize("reloaded", [False, True])
 def test_opening_many_sessions_pushes_out_only_ones_own(reloaded: bool) -> None:
     """A user who opens sessions without end leaves the older sessions of a user who has fewer, and their replies."""
-    shard = Shard(limits=KvLimits(sessions_max=4))
+    shard = Shard(limits=LimitsSection(sessions_max=4))
     stamps = [SessionStamp(open_as(shard, ADA), 1, 1, ADA) for _ in range(2)]
     first = [shard.one(Increment(b"n"), stamp) for stamp in stamps]
     for _ in range(10):
@@ -588,7 +588,7 @@ def test_opening_many_sessions_pushes_out_only_ones_own(reloaded: bool) -> None:
 @pytest.mark.parametrize(("sessions", "value_bytes"), [(40, 300), (1, 9_800)])
 def test_large_replies_push_out_only_ones_own_sessions(sessions: int, value_bytes: int) -> None:
     """Neither many small replies nor one huge reply of one user close the session of a user with fewer bytes."""
-    shard = Shard(limits=KvLimits(session_reply_bytes_max=2_000, session_reply_bytes_total_max=10_000))
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=2_000, session_reply_bytes_total_max=10_000))
     shard.run(Put(b"a", bytes(1_000)), Put(b"m", bytes(value_bytes)))
     stamp = SessionStamp(open_as(shard, ADA), 1, 1, ADA)
     first = shard.one(Put(b"a", b"", return_previous=True), stamp)
@@ -610,7 +610,7 @@ def test_adjacent_puts_of_two_users_are_not_one_run() -> None:
 
 def test_opening_sessions_among_many_users_pauses_the_entry() -> None:
     """Choosing whose session to close counts as work, so many new sessions in a full shard do not block the node."""
-    shard = Shard(limits=KvLimits(sessions_max=200))
+    shard = Shard(limits=LimitsSection(sessions_max=200))
     shard.run(*[OpenSession(Requester(UserId(user))) for user in range(200)])
     data = encode_batch([Command(OpenSession(), SHARD_WIDE)] * 10, proposed_ms=0)
     assert 1 == len(shard.machine.apply(Index(shard.machine.applied_index + 1), TERM, data, 100 << 10))

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.server.offline.unsafe_recovery import SCRATCH
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
 from raftcache.statemachine.verification import verify
@@ -256,7 +256,7 @@ def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) 
         term=Term(1),
         configuration=b"",
     )
-    machine = StateMachine(records, KvLimits())
+    machine = StateMachine(records, LimitsSection())
     grown = []
     for whole in (True, False):
         before = records.live_bytes()

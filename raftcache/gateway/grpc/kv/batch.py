@@ -166,7 +166,7 @@ class BatchRunner:
 
         Raises: `Overloaded` if unfinished batches hold too much memory. Nothing is queued then.
         """
-        unfinished, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
+        unfinished, bytes_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
         if unfinished.request_bytes and unfinished.request_bytes + batch.request_bytes > bytes_max:
             raise in_flight_limit_error("batch", bytes_max)
         if operations:
@@ -208,7 +208,7 @@ class BatchRunner:
         and reports the batches in `complete` as finished.
         """
         gateway = self._gateway
-        share_bytes = gateway.settings.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
+        share_bytes = gateway.limits.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
         while self._queued and self._request_bytes <= share_bytes and not self._deferred:
             if gateway.budget.spent():
                 self._deferred = True
@@ -253,7 +253,7 @@ class BatchRunner:
         last missing result.
         """
         gateway, batch, item = self._gateway, queued.batch, queued.operations.popleft()
-        unfinished, bytes_max = gateway.in_flight, gateway.settings.in_flight_bytes_max
+        unfinished, bytes_max = gateway.in_flight, gateway.limits.in_flight_bytes_max
         if not queued.operations:
             self._queued.popleft()
             unfinished.request_bytes -= batch.request_bytes
@@ -285,8 +285,8 @@ class BatchRunner:
             return
         complete: list[Batch] = []
         on_reply, hints = self._sequencer.on_reply, self._gateway.routes.leader_hint
-        setting_max = self._gateway.settings.batch_reply_bytes_max
-        unfinished, unfinished_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
+        setting_max = self._gateway.limits.batch_reply_bytes_max
+        unfinished, unfinished_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
         for reply in replies:
             started: _StartedOperation = reply.token
             if not on_reply(started.slot, reply):

@@ -154,7 +154,7 @@ class PipelineStream:
         """Parses one `PipelineRequest` and queues its operations. A batch that is empty or refused as a whole is
         appended to `done` instead.
         """
-        operations_max = self._gateway.settings.batch_operations_max
+        operations_max = self._gateway.limits.batch_operations_max
         request, operations = parse_batch(kv_pb2.PipelineRequest.FromString, data, operations_max)
         response = kv_pb2.PipelineResponse(request_id=request.request_id)
         batch = Batch(response, len(operations), len(data), self._reply_bytes_max)

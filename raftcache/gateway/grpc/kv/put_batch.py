@@ -54,11 +54,11 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
     it returns None, and the caller must use the general path.
     """
     message, name = split_namespace(call.message)
-    puts = fast_decode_put_batch(message, gateway.settings.batch_operations_max)
+    puts = fast_decode_put_batch(message, gateway.limits.batch_operations_max)
     if puts is None:
         return None
     keys, values = puts.keys, puts.values
-    if not keys or not all_fit(keys, values, gateway.kv_limits):
+    if not keys or not all_fit(keys, values, gateway.limits):
         return None
     try:
         permissions = gateway.authorizer.permissions(call.peer.login, PUT.method)

@@ -72,7 +72,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
 
     Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`.
     """
-    request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.kv_limits
+    request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.limits
     if not request.lo and not request.hi:
         raise InvalidRequest(
             "the range has neither start nor end; to delete every key, start at one zero byte", metadata={"field": "lo"}

@@ -73,7 +73,7 @@ class PageScan:
 
     def __init__(self, gateway: Gateway, call: GrpcCall) -> None:
         """Parses the request. Raises: `InvalidRequest`."""
-        request, limits = parse(kv_pb2.ScanRequest.FromString, call.message), gateway.kv_limits
+        request, limits = parse(kv_pb2.ScanRequest.FromString, call.message), gateway.limits
         self.consistency: Consistency = consistency_of(request.consistency)
         self._gateway = gateway
         self._call = call
@@ -118,7 +118,7 @@ class PageScan:
             if len(parts) > 1:
                 self._next_parts[shard] = parts[1][0]
             scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace, start_key)
-            scan.check(gateway.kv_limits)
+            scan.check(gateway.limits)
             scans.append((shard, scan))
         return scans
 

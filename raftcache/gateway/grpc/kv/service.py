@@ -187,7 +187,7 @@ class _UnaryHandler:
         """
         gateway = self._gateway
         size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
-        if size <= LARGE_RESULTS_BYTES or gateway.in_flight.bytes + size > gateway.settings.in_flight_bytes_max:
+        if size <= LARGE_RESULTS_BYTES or gateway.in_flight.bytes + size > gateway.limits.in_flight_bytes_max:
             return False
 
         def response() -> None:
@@ -202,7 +202,7 @@ class _UnaryHandler:
         """Returns the serialised response to a transaction. Results that exceed the caller's or the node's limit on
         response size are replaced by errors.
         """
-        hints, values_max = self._gateway.routes.leader_hint, self._gateway.settings.batch_reply_bytes_max
+        hints, values_max = self._gateway.routes.leader_hint, self._gateway.limits.batch_reply_bytes_max
         return encode_transaction_response(transaction, reply, hints, call.peer, values_max=values_max)
 
     def _submit_operation(self, call: GrpcCall, converter: Converter, deadline_ns: int) -> None:
@@ -266,7 +266,7 @@ class _UnaryHandler:
         if puts is not None:
             self._requests += puts.requests()
             return
-        operations_max = gateway.settings.batch_operations_max
+        operations_max = gateway.limits.batch_operations_max
         request, operations = parse_batch(kv_pb2.BatchRequest.FromString, call.message, operations_max)
         gateway.check_batch_size(len(operations))
         batch = Batch(kv_pb2.BatchResponse(), len(operations), len(call.message), response_bytes_max(call.peer))
@@ -315,7 +315,7 @@ class _UnaryHandler:
         """Checks and authorizes an operation without a key (opening or closing a session), and queues its request for
         `shard`, or else for the owner of `slot`.
         """
-        operation.check(self._gateway.kv_limits)
+        operation.check(self._gateway.limits)
         self._gateway.admit(call.peer, call.method, operation)
         token: _Token = (call, operation)
         traceparent = self._gateway.traceparent(call.peer)

@@ -275,7 +275,7 @@ class WatchStream:
             selection = _selection_of(create, gateway.namespace_for(self._peer, WATCH, create.namespace))
             # A watcher reads what a scan of its range would.
             scan = Scan(selection.lo, selection.hi, limit=1, bytes_max=1, namespace=selection.namespace)
-            scan.check(gateway.kv_limits)
+            scan.check(gateway.limits)
             selection = self._limit_to_readable(selection)
             watcher = self._watchers[watch_id] = self._watches().open(
                 selection, sink, position=create.position, progress_ms=create.progress_ms, held=self._cursors_total

@@ -49,7 +49,7 @@ from raftcache.gateway.grpc.server.handlers import (
     stopping_error,
 )
 from raftcache.gateway.grpc.server.sign_in import LoginCache, SignInGate
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientLimits
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter
 from raftcache.net.addresses import format_address
 from raftcache.net.http2.grpc_wire import AUTHORIZATION_FIELD, CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
 from raftcache.net.tls import ClientPortTls
@@ -121,7 +121,7 @@ class GrpcioServer:
         self._scheduled = False
         """Whether `_flush` will run in the next event-loop iteration."""
         self._streams: set[StreamHandler] = set()
-        self._unsent = _UnsentBytes(clients.limits.held_bytes_max)
+        self._unsent = _UnsentBytes(clients.limits.in_flight_bytes_max)
         self._stopping = False
         self._tls: ClientPortTls | None = None
         self._server: grpc.aio.Server | None = None
@@ -130,7 +130,7 @@ class GrpcioServer:
         """Starts listening, and returns the host and the bound port. Port 0 picks a free one, and `shared` sets
         SO_REUSEPORT. Raises: `OSError` if the address cannot be bound.
         """
-        server = grpc.aio.server(options=_options(self._clients.limits, self._message_bytes_max, shared))
+        server = grpc.aio.server(options=_options(self._clients, self._message_bytes_max, shared))
         self._stopping = False
         server.add_generic_rpc_handlers((_MethodTable(self._method_handlers()),))
         address = format_address((host, port))
@@ -318,7 +318,7 @@ class GrpcioServer:
         """Returns the status for a new stream if the node is at a limit or stopping, and else None."""
         limits = self._clients.limits
         if (
-            self._clients.in_flight >= limits.in_flight_max
+            self._clients.in_flight >= limits.in_flight_requests_max
             if self._gate.authorizer.is_signed_in(login)
             else self._anonymous_streams >= limits.connections_max
         ):
@@ -510,7 +510,7 @@ def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:
     return NO_DEADLINE if remaining_s is None else now_ns + int(remaining_s * NS_PER_SECOND)
 
 
-def _options(limits: ClientLimits, message_bytes_max: int, shared: bool) -> list[tuple[str, int]]:
+def _options(clients: ClientLimiter, message_bytes_max: int, shared: bool) -> list[tuple[str, int]]:
     """Returns the options for grpcio's server: the limits on message size, streams and connections, and the keepalive
     settings. With `shared`, other processes may listen on the same port.
     """
@@ -521,7 +521,7 @@ def _options(limits: ClientLimits, message_bytes_max: int, shared: bool) -> list
         # The services bound their responses. A second limit here could only drop responses that they allowed.
         ("grpc.max_send_message_length", -1),
         ("grpc.max_concurrent_streams", STREAMS_MAX),
-        ("grpc.max_allowed_incoming_connections", min(limits.connections_max, limits.descriptors_max)),
+        ("grpc.max_allowed_incoming_connections", min(clients.limits.connections_max, clients.descriptors_max)),
         ("grpc.keepalive_time_ms", KEEPALIVE_TIME_MS),
         ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
         ("grpc.keepalive_permit_without_calls", 1),

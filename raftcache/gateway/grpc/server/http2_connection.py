@@ -398,7 +398,7 @@ class GrpcConnection(asyncio.Protocol):
         if not signed_in and self.anonymous_streams >= ANONYMOUS_STREAMS_MAX:
             message = f"a connection may have {ANONYMOUS_STREAMS_MAX} streams open without signing in"
             return server.handlers.error_status(Overloaded(message))
-        if signed_in and server.clients.in_flight >= server.clients.limits.in_flight_max:
+        if signed_in and server.clients.in_flight >= server.clients.limits.in_flight_requests_max:
             return server.handlers.error_status(server.clients.overloaded_error())
         return server.handlers.error_status(stopping_error()) if self._listener.stopping else None
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from functools import reduce
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import ONE_KEY, RedisCommand, parse_integer
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
-from raftcache.statemachine.model.limits import KvLimits
 
 OFFSET_MAX: Final = (1 << 32) - 1
 """The highest bit offset that Redis accepts, which is the last bit of 512 MiB."""
@@ -61,7 +61,7 @@ def _parse_offset(argument: bytes, unit_bits: int = 1) -> int:
     return offset
 
 
-def _check_size(bits: int, limits: KvLimits) -> None:
+def _check_size(bits: int, limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if a bitmap of `bits` bits exceeds `limits.value_bytes_max`."""
     if bits > 8 * limits.value_bytes_max:
         raise refusal(
@@ -86,7 +86,7 @@ def _parse_setbit(arguments: list[bytes]) -> tuple[int, int]:
     return offset, int(arguments[3])
 
 
-def _check_setbit(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_setbit(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if SETBIT would make the value longer than the limit."""
     try:
         offset, _ = _parse_setbit(arguments)
@@ -285,7 +285,7 @@ def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | 
     return results
 
 
-def _check_bitfield(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_bitfield(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if BITFIELD would make the value longer than the limit."""
     try:
         fields = _parse_fields(arguments)

@@ -11,11 +11,12 @@ import math
 import struct
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import ALL_KEYS, ONE_KEY, RedisCommand
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError, refusal
-from raftcache.statemachine.model.limits import INTEGER_MAX, KvLimits
+from raftcache.statemachine.model.limits import INTEGER_MAX
 
 ELEMENTS_BYTES_MAX: Final = 512 << 10
 """The most bytes of all elements of one PFADD. Hashing them takes about 40 ms."""
@@ -214,13 +215,13 @@ def _pfmerge(view: SlotView, arguments: list[bytes]) -> object:
     return "OK"
 
 
-def _check_elements(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_elements(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if the elements of a PFADD have more than `ELEMENTS_BYTES_MAX` bytes."""
     if sum(map(len, arguments[2:])) > ELEMENTS_BYTES_MAX:
         raise refusal(f"ERR the elements of one PFADD may have at most {ELEMENTS_BYTES_MAX} bytes: split it")
 
 
-def _check_keys(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_keys(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if a PFCOUNT or PFMERGE has more than `MERGED_KEYS_MAX` keys."""
     if len(arguments) - 1 > MERGED_KEYS_MAX:
         raise refusal(f"ERR one command may combine at most {MERGED_KEYS_MAX} HyperLogLogs: merge them in steps")

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
+from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
@@ -23,7 +24,6 @@ from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, keyword, refusal, text
 from raftcache.key_range import prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned

@@ -5,6 +5,7 @@ Caveat: expiry is stored in shard time, so PEXPIRETIME may differ by some millis
 
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands import native_ops
 from raftcache.gateway.redis.commands.arguments import checked_expiry, unit_ms
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -21,7 +22,6 @@ from raftcache.gateway.redis.execution.command_table import (
 from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text
 from raftcache.statemachine.model.footprint import footprint
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import ValueType
 
 _ENCODINGS: Final[dict[ValueType, bytes]] = {
@@ -149,7 +149,7 @@ def _renamenx(view: SlotView, arguments: list[bytes]) -> object:
     return 1
 
 
-def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_copy(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if COPY has the option DB, which raftcache does not support."""
     for at in range(3, len(arguments) - 1):
         if keyword(arguments[at]) == b"DB":

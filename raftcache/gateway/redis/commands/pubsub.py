@@ -5,6 +5,7 @@ from functools import partial
 from io import BytesIO
 from typing import Final
 
+from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
@@ -28,7 +29,7 @@ from raftcache.gateway.redis.state.subscriptions import (
     SHARDED,
     encode_push,
 )
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_value
+from raftcache.statemachine.model.limits import check_value
 
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of a match. The channel of a key's keyspace
@@ -157,7 +158,7 @@ def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
 # --- Publishers -------------------------------------------------------------------------------------------------------
 
 
-def _check_message(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_message(arguments: list[bytes], limits: LimitsSection) -> None:
     """Checks the arguments of PUBLISH or SPUBLISH. Raises: `InvalidRequest` if the channel name is too long;
     `ValueTooLarge` if the message is larger than a value may be.
     """
@@ -189,7 +190,7 @@ def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -
 # --- PUBSUB -----------------------------------------------------------------------------------------------------------
 
 
-def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_pubsub_names(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if a channel name or pattern among the arguments of a PUBSUB subcommand is longer than
     `NAME_BYTES_MAX`.
     """

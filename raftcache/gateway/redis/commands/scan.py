@@ -17,6 +17,7 @@ from random import Random
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
+from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import Rounds, draw_key, page_of, shards_of_namespace
 from raftcache.gateway.redis.commands.key_listing import (
@@ -44,7 +45,6 @@ from raftcache.gateway.redis.state.topology import ScanPosition
 from raftcache.ids import ShardId
 from raftcache.key_range import KeyRange, prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
@@ -66,7 +66,7 @@ class _FoundKeys:
 
     def add(self, keys: list[bytes]) -> None:
         """Appends `keys`. Raises: `BatchTooLarge` if the reply would exceed `limits.batch_reply_bytes_max`."""
-        size, bytes_max = command_memory(keys), self._client.env.gateway.settings.batch_reply_bytes_max
+        size, bytes_max = command_memory(keys), self._client.env.gateway.limits.batch_reply_bytes_max
         if self._size + size > bytes_max:
             raise BatchTooLarge(
                 f"the keys take more than limits.batch_reply_bytes_max, {bytes_max} bytes: use SCAN with a small COUNT"
@@ -147,7 +147,7 @@ def _keys_per_page(pattern: GlobPattern) -> int:
     return max(1, PAGE_KEYS_MAX // pattern.match_cost)
 
 
-def _check_patterns(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_patterns(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if a pattern among the arguments is too long. No other valid argument reaches that
     limit.
     """

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
@@ -62,7 +63,6 @@ from raftcache.gateway.redis.protocol.rpcs import FLUSH_SCRIPTS, LOAD_SCRIPT
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
 from raftcache.node.node import Node
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import ValueType
 
 RIGHTS_CACHED_MAX: Final = 256
@@ -456,7 +456,7 @@ def _user_of(client: RedisClient) -> int:
     return client.access.permissions.user_id
 
 
-def _check_eval(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_eval(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `BatchTooLarge` if the source in an EVAL is larger than `limits.transaction_bytes_max`."""
     if len(arguments[1]) > (bytes_max := limits.transaction_bytes_max):
         raise BatchTooLarge(
@@ -464,7 +464,7 @@ def _check_eval(arguments: list[bytes], limits: KvLimits) -> None:
         )
 
 
-def _check_load(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_load(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `BatchTooLarge` if the source in a SCRIPT LOAD is larger than `limits.transaction_bytes_max`."""
     _check_eval(arguments[1:], limits)
 

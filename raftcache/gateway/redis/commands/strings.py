@@ -6,6 +6,7 @@ Redis' rounding noise.
 
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands import native_ops
 from raftcache.gateway.redis.commands.arguments import (
     GETEX_FLAGS,
@@ -27,7 +28,7 @@ from raftcache.gateway.redis.execution.command_table import (
 )
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, array, keyword, refusal
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_value
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
 
 _READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX"])
 
@@ -169,17 +170,17 @@ def _setrange(view: SlotView, arguments: list[bytes]) -> object:
     return len(value)
 
 
-def _check_value(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_value(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if the value of a command like `SET key value` exceeds the limit."""
     check_value(arguments[2], limits)
 
 
-def _check_setex(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_setex(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if the value of SETEX or PSETEX exceeds the limit."""
     check_value(arguments[3], limits)
 
 
-def _check_pairs(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_pairs(arguments: list[bytes], limits: LimitsSection) -> None:
     """Checks that the arguments of MSET or MSETNX are pairs of key and value, and that no value exceeds the limit."""
     if len(arguments) % 2 == 0:
         raise wrong_arity(arguments[0].decode().lower())
@@ -187,7 +188,7 @@ def _check_pairs(arguments: list[bytes], limits: KvLimits) -> None:
         check_value(value, limits)
 
 
-def _check_setrange(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_setrange(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if SETRANGE would make the value longer than the limit."""
     try:
         offset = parse_integer(arguments[2])

@@ -77,7 +77,7 @@ class _RunningExec:
         self._done = done
         self._calls = transaction.queued
         self._atomic = not transaction.why_not_atomic(with_watched=False)
-        self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.env.gateway.limits.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
         """Whether this transaction's KEYS, SCAN and DBSIZE run at the leader of a pinned database, atomically with its
@@ -259,7 +259,7 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
             raise CommandError(reason)
     elif transaction.why_not_atomic(with_watched=False):
         try:
-            transaction.sizes.check(client.env.gateway.kv_limits)
+            transaction.sizes.check(client.env.gateway.limits)
         except InvalidRequest as error:
             raise execabort_error(error) from None
     return DeferredReply(lambda done: _RunningExec(client, transaction, done).proceed())

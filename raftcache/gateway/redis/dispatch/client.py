@@ -124,11 +124,11 @@ class RedisClient(ClientState):
         """The monotonic time until which commands do not wait for a database that this node does not know."""
         self._running_count = 0
         """The number of started commands that have no reply yet."""
-        self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_max // 2
+        self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_requests_max // 2
         """While the node has this many calls in flight, the client runs one command at a time. So pipelines slow down
         instead of being refused.
         """
-        self._throttle_bytes: int = limits.held_bytes_max // 4
+        self._throttle_bytes: int = limits.in_flight_bytes_max // 4
         """While all connections together hold this many bytes, the client runs one command at a time. So pipelines slow
         down instead of being disconnected.
         """
@@ -368,7 +368,7 @@ class RedisClient(ClientState):
         between keys.
         """
         if call.command.writes:
-            yield from check_multi_slot_write(call, self.env.gateway.kv_limits)
+            yield from check_multi_slot_write(call, self.env.gateway.limits)
         yield from self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
         return None
 
@@ -386,7 +386,7 @@ class RedisClient(ClientState):
         if command.rewrite is not None:
             arguments = command.rewrite(self, arguments)
             command = self.table.find(arguments)
-        call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.kv_limits), self.pinned)
+        call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.limits), self.pinned)
         self.access.require(call, self.transaction.selected or self.namespace)
         if len(call.keys) > 1 and command.split is None and len(slots_of([call])) > 1:
             raise refusal(CROSSSLOT)
@@ -394,9 +394,9 @@ class RedisClient(ClientState):
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
         # queued.
-        if command.serve is None and limiter.in_flight > limiter.limits.in_flight_max:
+        if command.serve is None and limiter.in_flight > limiter.limits.in_flight_requests_max:
             raise limiter.overloaded_error()
-        if command.serve is None and gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
+        if command.serve is None and gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
         if on_accepted is not None:
             on_accepted(self, arguments)
@@ -465,7 +465,7 @@ class RedisClient(ClientState):
         for each in reply:
             parts.append(encode(each, self.protocol))
             size += len(parts[-1])
-            check_reply_bytes(size, self.env.gateway.settings.batch_reply_bytes_max)
+            check_reply_bytes(size, self.env.gateway.limits.batch_reply_bytes_max)
             yield
         return EncodedReply(array(parts))
 

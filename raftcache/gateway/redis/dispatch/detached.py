@@ -51,7 +51,7 @@ def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) 
         raise InvalidRequest(f"'{command.name}' works only at a Redis port")
     if command.paced and len(arguments) > 2:
         raise InvalidRequest(f"'{command.name}' takes several keys only at a Redis port")
-    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.kv_limits), pinned)
+    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.limits), pinned)
     client.access.require(call, client.namespace)
     if len(slots_of([call])) > 1:
         raise CrossSlot(f"the keys of '{command.name}' are in different slots")

@@ -176,7 +176,7 @@ class Dispatcher(SenderContext):
                 shard = slot_request.shard = self._owners[slot_request.routed_slot]
                 if shard < 0:
                     raise Unavailable(f"this node knows no shard that owns slot {slot_request.routed_slot}")
-                while not slot_request.sender.prepare(slot_request, self._gateway.kv_limits):
+                while not slot_request.sender.prepare(slot_request, self._gateway.limits):
                     fall_back(slot_request)
                 if slot_request.client.is_busy_since(admitted_long_ago_ns):
                     slot_request.client.check_rights_again(slot_request.commands)
@@ -197,7 +197,7 @@ class Dispatcher(SenderContext):
         """
         queue = self._write_queues.get((shard, slot_request.small_reply))
         if queue is None:
-            queue = self._write_queues[shard, slot_request.small_reply] = WriteQueue(shard, self._gateway.kv_limits)
+            queue = self._write_queues[shard, slot_request.small_reply] = WriteQueue(shard, self._gateway.limits)
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
 
@@ -214,7 +214,7 @@ class Dispatcher(SenderContext):
         """Sends the writes that wait in `queue`, each with the next sequence number of `session` for deduplication,
         until the session has too many in flight. Consecutive unconditional puts are sent as one request.
         """
-        bytes_max = self._gateway.kv_limits.value_bytes_max
+        bytes_max = self._gateway.limits.value_bytes_max
         group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
             put = slot_request.sender.groupable_put(slot_request)
@@ -264,7 +264,7 @@ class Dispatcher(SenderContext):
         try:
             if call.stamp is not None and self.env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
-            message = encode_leader_call(call, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
+            message = encode_leader_call(call, self._now_ns, self._gateway.limits.transaction_bytes_max)
             self.env.call_leader(shard, LEADER_CALL, message, partial(self._on_call_response, attempt), deadline_ns)
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
@@ -355,7 +355,7 @@ class Dispatcher(SenderContext):
         if isinstance(error, SessionExpired) and queue is not None and queue.session is session:
             queue.session = None
         if isinstance(error, SessionWindow) and not slot_request.small_reply:
-            self.record_reply_size(slot_request, self._gateway.kv_limits.session_reply_bytes_max)
+            self.record_reply_size(slot_request, self._gateway.limits.session_reply_bytes_max)
         if not error.definite:
             slot_request.in_doubt = True
         elif isinstance(error, WrongShard):

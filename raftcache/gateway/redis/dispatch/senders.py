@@ -17,6 +17,7 @@ Rules of this file:
 
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     BatchTooLarge,
     InvalidRequest,
@@ -36,7 +37,6 @@ from raftcache.gateway.redis.execution.limits import check_call_size, commands_m
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteKeys,
@@ -60,7 +60,7 @@ class NativeSender(Sender):
     def __init__(self, *, may_group: bool) -> None:
         self._may_group = may_group
 
-    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         operation = _native_operation(request, request.namespace)
         if operation is None:
             return False
@@ -185,7 +185,7 @@ class MergedPuts(_PutManySender):
         super().__init__()
         self._parts = parts
 
-    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         if self._puts.keys:
             # The node may still hold the operation of the previous attempt.
             self._puts = PutMany([], [], 0, 0)
@@ -222,7 +222,7 @@ class MergedReads(Sender):
         """The token of each read in flight, in the order of the parts."""
         self._results: dict[object, object] = {}
 
-    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         for part in self._parts:
             operation = _part_operation(part, request.namespace)
             if operation is None:
@@ -268,7 +268,7 @@ class BulkDelete(Sender):
     def __init__(self, packed_keys: bytes) -> None:
         self._packed_keys = packed_keys
 
-    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         if len(request.commands[0]) > ARGUMENTS_MAX:
             raise BatchTooLarge(f"a transaction may delete at most {ARGUMENTS_MAX - 1} keys: split it")
         deletes = DeleteKeys(self._packed_keys, request.namespace)
@@ -297,7 +297,7 @@ class LeaderCallSender(Sender):
     def __init__(self, watch_versions: list[bytes]) -> None:
         self._watch_versions = watch_versions
 
-    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         # Each command has at least one argument. This refuses a huge call before anything walks through it.
         check_call_size(arguments=len(request.commands))
         if request.writes:
@@ -393,7 +393,7 @@ def _plain_put(operation: KeyOperation | None) -> Put | None:
     return operation if isinstance(operation, Put) and operation.is_plain() else None
 
 
-def _measure(request: SlotRequest, operation: Operation, limits: KvLimits) -> None:
+def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) -> None:
     """Sets `size` and `small_reply` of a write that travels as `operation`."""
     request.size = operation.request_bytes()
     request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX

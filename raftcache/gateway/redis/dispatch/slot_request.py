@@ -5,6 +5,7 @@ A slot request holds commands of one client on one slot that take effect togethe
 `SlotQueues`, and the `Dispatcher` then sends it by its `Sender`.
 """
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.gateway.redis.execution.command_table import NativeOp
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
@@ -15,7 +16,6 @@ from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 
 
@@ -185,7 +185,7 @@ class SlotRequest:
 class Sender:
     """One way in which a slot request travels to its shard. The module `senders` has them all."""
 
-    def prepare(self, request: SlotRequest, limits: KvLimits) -> bool:
+    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         """Translates the commands for `request.namespace`, and sets `size` and `small_reply` of a write. Returns False
         if this sender cannot express them. It is called before each attempt, except for a write in doubt.
 

@@ -15,9 +15,9 @@ from bisect import insort
 from collections import deque
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.ids import ShardId
-from raftcache.statemachine.model.limits import KvLimits
 
 SMALL_REPLY_BYTES_MAX: Final = 64
 """The largest value with which a reply counts as small. Any integer fits."""
@@ -30,7 +30,7 @@ other writes wait in the queue, where they can still be refused without effect.
 class WriteQueue:
     """The queue of writes to one shard that wait for a sequence number of the session that deduplicates them."""
 
-    def __init__(self, shard: ShardId, limits: KvLimits) -> None:
+    def __init__(self, shard: ShardId, limits: LimitsSection) -> None:
         self.shard = shard
         self.session: GatewaySession | None = None
         self.opening = False

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -28,7 +29,7 @@ from raftcache.gateway.redis.protocol.replies import (
     text,
 )
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_asked_key, check_key
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_asked_key, check_key
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
@@ -188,7 +189,7 @@ class RedisCommand(Generic[AnyClient]):
         *,
         native_op: NativeOp | None = None,
         split: SplitRule | None = None,
-        check: Callable[[list[bytes], KvLimits], None] | None = None,
+        check: Callable[[list[bytes], LimitsSection], None] | None = None,
         find_keys: Callable[[list[bytes]], list[bytes]] | None = None,
         rewrite: Callable[[AnyClient, list[bytes]], list[bytes]] | None = None,
         on_accepted: Callable[[AnyClient, list[bytes]], None] | None = None,
@@ -281,7 +282,7 @@ class RedisCommand(Generic[AnyClient]):
             return arguments[first : len(arguments) + last + 1 : step]
         return arguments[first : last + 1] if first else []
 
-    def checked_keys(self, arguments: list[bytes], limits: KvLimits) -> list[bytes]:
+    def checked_keys(self, arguments: list[bytes], limits: LimitsSection) -> list[bytes]:
         """Checks the arguments against the limits, and returns the keys among them. Checking first ensures that no
         command fails half done.
 

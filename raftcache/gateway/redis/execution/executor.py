@@ -118,7 +118,7 @@ class LeaderExecutor:
         as the slot's leader. `done` later gets the encoded replies (a `LeaderResult`), or an error.
         """
         gateway = self._gateway
-        if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
+        if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             done(Overloaded("requests in flight have reached limits.in_flight_bytes_max at the leader"))
             return
         call = decode_leader_call(message, gateway.clock.monotonic_ns())
@@ -248,7 +248,7 @@ class LeaderExecutor:
             return
         view.reader.check_leader()
         if isinstance(operation, OptimisticCommit):
-            operation.check(self._gateway.kv_limits)
+            operation.check(self._gateway.limits)
         self._request(batch, operation)
 
     def _run_call(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> bool:

@@ -79,7 +79,7 @@ class CostMeter:
         `Overloaded` beyond a limit.
         """
         self._read_bytes += size
-        check_reply_bytes(self._read_bytes, self._gateway.settings.batch_reply_bytes_max)
+        check_reply_bytes(self._read_bytes, self._gateway.limits.batch_reply_bytes_max)
         self._reserve_memory()
 
     def count_write(self, size: int, *, replaced: int) -> None:
@@ -88,7 +88,7 @@ class CostMeter:
         Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
         """
         self._written_bytes += size - replaced
-        if self._written_bytes > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
+        if self._written_bytes > (bytes_max := self._gateway.limits.transaction_bytes_max):
             raise BatchTooLarge(
                 f"the commands on one slot write more than limits.transaction_bytes_max allows, {bytes_max} bytes"
             )
@@ -103,7 +103,7 @@ class CostMeter:
 
     def read_bytes_left(self) -> int:
         """Returns how many more bytes `count_read` accepts."""
-        return self._gateway.settings.batch_reply_bytes_max - self._read_bytes
+        return self._gateway.limits.batch_reply_bytes_max - self._read_bytes
 
     def release_read(self, size: int) -> None:
         """Stops counting `size` bytes that `count_read` has counted, because they are no longer kept."""
@@ -139,7 +139,7 @@ class CostMeter:
         Raises: `BatchTooLarge` or `Overloaded` beyond a limit, before anything is encoded.
         """
         size = encoded_bytes(reply)
-        check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.settings.batch_reply_bytes_max)
+        check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.limits.batch_reply_bytes_max)
         self._count_copy(size)
         if kept:
             self._reply_bytes += size
@@ -175,7 +175,7 @@ class CostMeter:
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         size += self._decoded_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
-        if size > gateway.kv_limits.transaction_bytes_max and others_bytes > gateway.settings.in_flight_bytes_max // 2:
+        if size > gateway.limits.transaction_bytes_max and others_bytes > gateway.limits.in_flight_bytes_max // 2:
             raise Overloaded("other large requests hold half of limits.in_flight_bytes_max at the leader")
         self._set_held_bytes(size)
 

@@ -38,7 +38,7 @@ class RunningCall:
         """The error with which a command that finished asynchronously has ended the call, or None."""
         self.response = b""
         """The encoded result of the last run, which is valid only once its batch is committed or confirmed."""
-        self._limits = gateway.kv_limits
+        self._limits = gateway.limits
         self._done = done
         self._aborted = False
         """Whether this run has found that a key under WATCH has changed."""

@@ -2,13 +2,13 @@
 over several slots is refused before any slot is written.
 """
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.command_table import CommandCall
 from raftcache.gateway.redis.execution.leader_call import CALL_HEAD_BYTES, encoded_command_bytes
 from raftcache.gateway.redis.execution.limits import check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 
@@ -60,7 +60,7 @@ class SlotSizes:
         """Returns the slots in which the commands have keys."""
         return set(self._bytes)
 
-    def check(self, limits: KvLimits) -> None:
+    def check(self, limits: LimitsSection) -> None:
         """Raises `BatchTooLarge` if the commands of any slot may exceed the limit on bytes, keys or arguments."""
         size, bytes_max = self._keyless_bytes + max(self._bytes.values(), default=0), limits.transaction_bytes_max
         if size > bytes_max:
@@ -71,7 +71,7 @@ class SlotSizes:
         check_call_size(keys=max(self._keys.values(), default=0), arguments=arguments)
 
 
-def check_multi_slot_write(call: CommandCall, limits: KvLimits) -> Steps:
+def check_multi_slot_write(call: CommandCall, limits: LimitsSection) -> Steps:
     """Checks a write to several slots, such as an MSET, before any slot is written. It yields after each key that it
     counts.
 

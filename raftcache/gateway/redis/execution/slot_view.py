@@ -19,6 +19,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.execution.collection_pages import CollectionPages
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
@@ -27,7 +28,7 @@ from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
-from raftcache.statemachine.model.limits import KvLimits, check_key, check_value
+from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
@@ -196,7 +197,7 @@ class SlotView:
     limit on their keys or memory, or if this node no longer serves the slot.
     """
 
-    def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: KvLimits) -> None:
+    def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: LimitsSection) -> None:
         self.limits = limits
         self.meter = meter
         self.call = call

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
@@ -64,7 +64,7 @@ class Databases:
     database at its first use.
     """
 
-    def __init__(self, catalog: NamespaceUpdater, settings: RedisSettings) -> None:
+    def __init__(self, catalog: NamespaceUpdater, settings: RedisSection) -> None:
         self.catalog = catalog
         bytes_max = settings.database_bytes_max
         self._defaults = NamespaceChange(

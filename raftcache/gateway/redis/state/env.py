@@ -1,9 +1,9 @@
-"""The settings of the Redis server, and `RedisEnv`, which gives its parts access to the rest of the node."""
+"""`RedisEnv`, which gives the parts of the Redis server access to the rest of the node."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Protocol
 
+from raftcache.config.settings import RedisSection
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter
@@ -14,7 +14,6 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.time_budget import TURN_BUDGET_NS
 
 
 class CallbackLoop(Protocol):
@@ -27,26 +26,6 @@ class CallbackLoop(Protocol):
         """Schedules `callback` to be called after `seconds`."""
 
 
-@dataclass(frozen=True, slots=True)
-class RedisSettings:
-    """The settings of the Redis server, from the section `[redis]` of the node's configuration."""
-
-    deadline_ms: int = 4_000
-    strict_multi: bool = False
-    database_bytes_max: int = 0
-    script_cpu_ms: int = 1000
-    script_memory_bytes: int = 64 << 20
-    keyspace_events: str = "AKE"
-    strict_order: bool = False
-    slowlog_threshold_us: int = 100_000
-    database_kind: str = "pinned"
-    tracking_bytes_max: int = 64 << 20
-    turn_ns: int = TURN_BUDGET_NS // 2
-    """The time budget that each part of the Redis server has in one event-loop iteration. It is not in the
-    configuration file.
-    """
-
-
 class RedisEnv:
     """What every part of a node's Redis server depends on: the gateway, the node and its RPCs,
     the client limits, the settings, the event loop, the counters and the slow log.
@@ -57,7 +36,7 @@ class RedisEnv:
         gateway: Gateway,
         node: Node,
         limiter: ClientLimiter,
-        settings: RedisSettings,
+        settings: RedisSection,
         loop: CallbackLoop,
         on_turn: Callable[[], None],
     ) -> None:

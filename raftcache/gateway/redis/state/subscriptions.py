@@ -199,7 +199,7 @@ class PubSub:
             if is_visible and (names or pattern.matches(name)):
                 page[name] = len(subscribers.get(name, {}))
                 size += len(name)
-            if size > self._env.gateway.settings.batch_reply_bytes_max:
+            if size > self._env.gateway.limits.batch_reply_bytes_max:
                 return None
             if len(page) >= AT_ONCE_MAX:
                 pages.append(SUBSCRIBER_PAGE.encode(page))
@@ -215,7 +215,7 @@ class PubSub:
 
         Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
         """
-        if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 4:
+        if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 4:
             raise Overloaded("undelivered published messages hold a quarter of limits.in_flight_bytes_max")
         self._broadcast(messages, done)
 
@@ -241,7 +241,7 @@ class PubSub:
         queue is too large.
         """
         self.nodes.check_lease()
-        if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 2:
+        if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 2:
             reason = "a published message was dropped: undelivered messages hold half of limits.in_flight_bytes_max"
             self._env.limiter.on_refused("", "", reason)
             done(Overloaded(reason))

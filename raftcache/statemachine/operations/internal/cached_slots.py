@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.internal.system import SystemOperation
@@ -29,7 +29,7 @@ class SetCachedSlots(SystemOperation):
     delegation_ms: int
     """The longest time for which a client uses its copies without hearing from the leader."""
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks the length of the bitmap of slots, and returns `SHARD_WIDE` (no single slot).
 
         Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.

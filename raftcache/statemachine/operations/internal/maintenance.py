@@ -3,9 +3,10 @@
 from collections.abc import Sequence
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot, Term
-from raftcache.statemachine.model.limits import KvLimits, check_key
+from raftcache.statemachine.model.limits import check_key
 from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -53,7 +54,7 @@ class MaintenanceOperation(Operation):
         """
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the keys that the leader wants to expire, renew, evict or purge, and returns `SHARD_WIDE` (no
         single slot).
 

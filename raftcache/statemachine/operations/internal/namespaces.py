@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
@@ -38,7 +38,7 @@ class SetNamespaces(SystemOperation):
         namespaces.adopt(new)
         return True
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks that the new list of namespaces begins with the default one, and returns `SHARD_WIDE` (no single
         slot).
 

@@ -7,12 +7,13 @@ page until the restore is over.
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESPACES, check_root, garbage_of_root
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import FENCE_TOKEN_BYTES, FENCES
-from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_namespace, check_value
+from raftcache.statemachine.model.limits import check_integer, check_key, check_namespace, check_value
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
@@ -106,7 +107,7 @@ class Restore(Operation):
         if table.stored(key, GARBAGE) is not None:
             table.discard(key, GARBAGE, ChangeKind.DELETED)
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the revision, the namespace and the keys that are restored from a backup, and returns `SHARD_WIDE`
         (no single slot).
 

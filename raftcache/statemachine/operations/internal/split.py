@@ -19,11 +19,12 @@ from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.formats import Format, MalformedBytes
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
-from raftcache.statemachine.model.limits import KvLimits, check_ranges
+from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import Failure, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
@@ -57,7 +58,7 @@ class SplitOperation(Operation):
         """Returns False: the command adds no data, so a split can end even when the disk is full."""
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Returns `SHARD_WIDE` (no single slot), because the command concerns a whole shard.
 
         Raises: `InvalidRequest` if the request is not `internal` to the cluster.
@@ -287,7 +288,7 @@ class OpenShard(SplitOperation):
         (lo, hi), (parent_lo, parent_hi) = self.slots, self.parent_slots
         return held + (share - parent_held) * (hi - lo) // (parent_hi - parent_lo)
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the slots of the new shard and of its parent, and returns `SHARD_WIDE` (no single slot).
 
         Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.

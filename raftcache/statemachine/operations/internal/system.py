@@ -3,8 +3,9 @@
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits, check_integer
+from raftcache.statemachine.model.limits import check_integer
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
@@ -25,7 +26,7 @@ class SystemOperation(Operation):
         """
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Returns `SHARD_WIDE` (no single slot), because the operation touches no key.
 
         Subclasses with arguments override it to validate them.
@@ -76,7 +77,7 @@ class CloseSession(_SessionOperation):
     session: int
     requester: Requester = ANONYMOUS
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the id of the session to close, and returns `SHARD_WIDE` (no single slot).
 
         Raises: `InvalidRequest`.

@@ -3,11 +3,12 @@
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import VALUE_BYTES_CEILING, KvLimits, check_value, describe_key
+from raftcache.statemachine.model.limits import check_value, describe_key
 from raftcache.statemachine.model.results import IncrementResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, VALUE, FieldReader, FieldWriter
@@ -36,7 +37,7 @@ class Append(TimedWrite):
     `check` lowers it to the gateway's setting, which thus reaches all replicas through the log.
     """
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key, TTL and appended bytes, and returns the key's slot.
 
         It also lowers the operation's `value_bytes_max` to that of `limits`, so that all replicas apply the same limit.

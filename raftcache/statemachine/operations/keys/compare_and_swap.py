@@ -3,11 +3,12 @@
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import check_lease
-from raftcache.statemachine.model.limits import KvLimits, check_value
+from raftcache.statemachine.model.limits import check_value
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
@@ -38,7 +39,7 @@ class CompareAndSwap(TimedWrite):
     requester: Requester = ANONYMOUS
     """The user who has sent the write. It matters, and is encoded, only if there is a `lease`."""
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key, the new and the expected value, the TTL and the lease, and returns the key's slot.
 
         Raises: `InvalidRequest`.

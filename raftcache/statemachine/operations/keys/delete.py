@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.operations.conditions import (
     RETURN_PREVIOUS,
@@ -42,7 +42,7 @@ class Delete(ConditionalWrite):
         """
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key and the conditions against `limits`, and returns the key's slot.
 
         Raises: `InvalidRequest`.

@@ -3,12 +3,13 @@
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_integer, describe_key
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_integer, describe_key
 from raftcache.statemachine.model.results import IncrementResult, KeyEntry, WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
@@ -46,7 +47,7 @@ class Increment(TimedWrite):
         """Returns whether the increment has a minimum or a maximum."""
         return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key and the TTL, checks that all numbers fit 64 bits and that `minimum` is not above `maximum`,
         and returns the key's slot.
 

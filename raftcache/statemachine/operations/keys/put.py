@@ -5,21 +5,14 @@ from dataclasses import dataclass
 from struct import Struct, pack, unpack_from
 from typing import Final
 
+from raftcache.config.settings import KEY_BYTES_CEILING, VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.lease_records import check_lease
-from raftcache.statemachine.model.limits import (
-    KEY_BYTES_CEILING,
-    VALUE_BYTES_CEILING,
-    KvLimits,
-    all_fit,
-    check_key,
-    check_namespace,
-    check_value,
-)
+from raftcache.statemachine.model.limits import all_fit, check_key, check_namespace, check_value
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
@@ -87,7 +80,7 @@ class Put(ConditionalWrite):
             return False
         return 0 < len(self.key) <= KEY_BYTES_CEILING and len(self.value) <= VALUE_BYTES_CEILING
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key, value, TTL, lease and conditions against `limits`, and returns the key's slot.
 
         Raises: `InvalidRequest`.
@@ -185,7 +178,7 @@ class PutMany(Operation):
     """The fixed TTL of every key, or 0 for the namespace's default."""
     namespace: int = DEFAULT_NAMESPACE
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks that there is at least one key and a value for each, validates them and the TTL, and returns
         `SHARD_WIDE` (no single slot).
 

@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 from struct import Struct, pack, unpack_from
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import check_root
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, TTL, VALUE, FieldReader, FieldWriter
@@ -44,7 +44,7 @@ class PutCollection(KeyOperation):
         """Returns False: the result reveals nothing of what the key has held."""
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key, the TTL and the head of the root, and returns the key's slot. Raises: `InvalidRequest`."""
         check_root(self.root)
         check_ttl(self.ttl_ms, self.ttl_kind)

@@ -1,7 +1,7 @@
 """The base class of the writes that can give their key a TTL."""
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.ttl import Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.operation import KeyOperation
@@ -16,7 +16,7 @@ class TimedWrite(KeyOperation):
     ttl_ms: int
     ttl_kind: TtlKind
 
-    def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
+    def check_key(self, limits: LimitsSection, *, internal: bool) -> Slot:
         """Validates the write's TTL, key and namespace, and returns the key's slot.
 
         Only an `internal` request of a node may use the system namespace.

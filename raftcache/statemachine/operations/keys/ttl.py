@@ -3,10 +3,10 @@
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import GetResult, WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
@@ -44,7 +44,7 @@ class Touch(TimedWrite):
         """Returns whether the result holds the key's stored entry, because the request asks for it."""
         return self.return_entry
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks that the request states a new TTL or its removal, validates that and the key, and returns the key's
         slot.
 

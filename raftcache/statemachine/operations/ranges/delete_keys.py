@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits, check_namespace, limit_metadata
+from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -69,7 +70,7 @@ class DeleteKeys(Operation):
         """
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the namespace and the total size of the keys in constant time, and returns the namespace's slot.
 
         Raises: `InvalidRequest`.

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_namespace
+from raftcache.statemachine.model.limits import check_asked_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import IncrementResult
@@ -54,7 +55,7 @@ class DeleteMany(Operation):
         """
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the keys to delete and their namespace, and returns `SHARD_WIDE` (no single slot).
 
         Raises: `InvalidRequest`.

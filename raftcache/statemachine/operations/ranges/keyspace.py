@@ -5,10 +5,11 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
-from raftcache.statemachine.model.limits import KvLimits, check_namespace
+from raftcache.statemachine.model.limits import check_namespace
 from raftcache.statemachine.model.long_keys import stored_range
 from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -51,7 +52,7 @@ class KeyspaceRead(Operation):
         """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks that the caller may use the namespace, and returns `SHARD_WIDE` (no single slot).
 
         Raises: `InvalidRequest`.
@@ -201,7 +202,7 @@ class PickKey(Operation):
         """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks that the caller may use the namespace, and returns `SHARD_WIDE` (no single slot).
 
         Raises: `InvalidRequest`.

@@ -4,11 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, KeyTooLong
 from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits, check_namespace, limit_metadata
+from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
@@ -49,7 +50,7 @@ class Scan(Operation):
         """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the scan's bounds, page limits and namespace against `limits`, and returns `SHARD_WIDE` (no single
         slot).
 

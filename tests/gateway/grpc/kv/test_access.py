@@ -190,7 +190,7 @@ def test_a_pipeline_ends_after_its_running_batches_when_its_user_is_signed_out(s
 def test_a_batch_waits_for_the_password_check_when_access_control_is_switched_on(password: bytes, reason: str) -> None:
     """The operations that are left of a batch are decided by the password, instead of failing as OVERLOADED."""
     scene, login = before_switching_on(password)
-    gateway = replace(scene.gateway, settings=replace(scene.gateway.settings, in_flight_bytes_max=400))
+    gateway = replace(scene.gateway, limits=replace(scene.gateway.limits, in_flight_bytes_max=400))
     ada, scene.node.hold = Caller(scene.node, gateway, login), True
     with pytest.raises(KeyError):  # There is no response yet: the memory limit lets one operation run at a time.
         ada.batch(get_item(b"m:none"), get_item(b"m:none"))

@@ -6,7 +6,6 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.gateway.caller import NO_DEADLINE
-from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.grpc.kv.response_limit import RESPONSE_BYTES_DEFAULT, response_bytes_max
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.handlers import GrpcCall
@@ -65,7 +64,7 @@ def test_a_transaction_gets_a_response_whatever_it_returns(metadata: dict[str, s
 def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_space: bool) -> None:
     """Large results count as buffered while they wait, and are serialised at once if that buffer is full."""
     caller, later = Caller(dict.fromkeys(TAKES_MORE, str(32 << 20))), []
-    gateway = caller.node.gateway(GatewaySettings(in_flight_bytes_max=(64 if has_space else 4) << 20))
+    gateway = caller.node.gateway(in_flight_bytes_max=(64 if has_space else 4) << 20)
     gateway = replace(gateway, budget=SharedBudget(gateway.clock, later.append))
     request = kv_pb2.TransactionRequest(then=[*map(get_item, KEYS * 2)]).SerializeToString()
     submit = KvService(gateway).attach(caller.sink)

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import Unavailable
 from raftcache.gateway.grpc.kv.scan import merge_pages
 from raftcache.ids import Revision
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, keys_in, pages_of, put_item
@@ -106,7 +106,7 @@ def test_what_is_asked_of_each_shard_is_bounded() -> None:
 
 def test_a_page_beyond_the_limits_is_cut_to_them() -> None:
     """More than `limits.scan_entries_max` may be asked for; the page then has as many as that."""
-    caller = Caller(MemoryNode(shards=1, limits=KvLimits(scan_entries_max=10)))
+    caller = Caller(MemoryNode(shards=1, limits=LimitsSection(scan_entries_max=10)))
     caller.batch(*[put_item(b"k%02d" % number, b"v") for number in range(25)])
     assert [10, 10, 5] == [len(page.entries) for page in pages_of(caller, limit=1_000_000)]
 

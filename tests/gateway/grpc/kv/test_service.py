@@ -221,7 +221,7 @@ def test_a_batch_is_submitted_in_one_list(caller: Caller) -> None:
 def test_the_response_to_a_batch_is_bounded() -> None:
     """Beyond the response limit a read gets a retryable error, and an applied write reports an unknown outcome."""
     node = MemoryNode()
-    caller = Caller(node, node.gateway(GatewaySettings(batch_reply_bytes_max=2_500)))
+    caller = Caller(node, node.gateway(batch_reply_bytes_max=2_500))
     caller.put(b"k", bytes(1_000))
     swap = kv_pb2.PutRequest(key=b"k", value=b"new", return_previous=True)
     results = caller.batch(*[get_item(b"k")] * 3, kv_pb2.Operation(put=swap), get_item(b"k"))
@@ -246,7 +246,7 @@ def test_large_results_of_a_batch_keep_their_order_and_are_dropped_from_the_end(
 def test_results_buffered_for_unfinished_batches_are_bounded() -> None:
     """When too many results are buffered behind waiting operations, further reads get a retryable error."""
     node = MemoryNode()
-    gateway = node.gateway(GatewaySettings(in_flight_bytes_max=2_500))
+    gateway = node.gateway(in_flight_bytes_max=2_500)
     caller = Caller(node, gateway)
     caller.put(b"k", bytes(1_000))
     message = kv_pb2.BatchRequest(operations=[get_item(b"k"), get_item(b"k"), get_item(b"slow")]).SerializeToString()
@@ -266,7 +266,7 @@ def test_results_buffered_for_unfinished_batches_are_bounded() -> None:
 def twelve_records(*, unfinished_bytes_max: int) -> tuple[MemoryNode, Gateway, Caller]:
     """Writes twelve records of 1,000 bytes over three shards, which from then on respond only when told to."""
     node = MemoryNode(shards=3)
-    gateway = node.gateway(GatewaySettings(in_flight_bytes_max=unfinished_bytes_max))
+    gateway = node.gateway(in_flight_bytes_max=unfinished_bytes_max)
     caller = Caller(node, gateway)
     for number in range(12):
         caller.put(b"k%d" % number, bytes(1_000))

@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc
 import pytest
 
+from raftcache.config.settings import GrpcSection
 from raftcache.gateway.grpc.server import http2_connection
 from raftcache.gateway.grpc.server.http2_connection import LINGER_NS
-from raftcache.gateway.listener import ClientLimits
 from raftcache.net.http2 import frames
 from raftcache.net.http2.grpc_wire import frame_message
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
@@ -249,7 +249,7 @@ async def test_curl_sees_status_and_trailers(bench: ServerHarness) -> None:
 
 async def test_old_connections_end_and_no_call_fails() -> None:
     """A connection is asked to close at its maximum age, and the client reconnects without a failed call."""
-    bench = await serving(limits=ClientLimits(connection_age_max_ms=1))
+    bench = await serving(grpc_settings=GrpcSection(connection_age_max_ms=1))
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=b"v"))
     (first,) = bench.connections
     async with asyncio.timeout(60):

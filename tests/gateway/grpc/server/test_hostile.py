@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.grpc.server import http2_connection
-from raftcache.gateway.listener import ClientLimits
 from raftcache.net.http2 import frames
 from raftcache.net.http2.errors import (
     COMPRESSION_ERROR,
@@ -44,9 +44,9 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(*, behaved: bool = True, limits: ClientLimits | None = None) -> AsyncIterator[Scene]:
+async def scene(*, behaved: bool = True, limits: LimitsSection | None = None) -> AsyncIterator[Scene]:
     """Runs a gRPC server and a well-behaved client beside what the test does. The client must be served to the end."""
-    found = Scene(await serving(limits=limits or ClientLimits()))
+    found = Scene(await serving(limits=limits or LimitsSection()))
     stopping = asyncio.Event()
 
     async def behave() -> None:
@@ -303,7 +303,7 @@ async def test_data_dribble_cve_2019_9511() -> None:
 @pytest.mark.slow
 async def test_internal_data_buffering_cve_2019_9517() -> None:
     """A client that opens all windows and never reads its socket is disconnected, and its responses are dropped."""
-    async with scene(limits=ClientLimits(held_bytes_max=4 << 20)) as found:
+    async with scene(limits=LimitsSection(in_flight_bytes_max=4 << 20)) as found:
         # A receive buffer that may grow takes all 18 MB of responses on some machines: then the server holds none.
         client = await found.attacker({frames.INITIAL_WINDOW_SIZE: (1 << 31) - 1}, receive_buffer=64 << 10)
         client.send(frames.window_update(0, (1 << 31) - 1 - 65_535))
@@ -334,7 +334,7 @@ def send_data(client: WireClient, stream_id: int, data: bytes, *, end: bool = Tr
 @pytest.mark.slow
 async def test_the_largest_connections_are_closed_at_the_memory_limit() -> None:
     """When incomplete requests exceed the memory limit, the connections that hold most are closed until the rest fits."""
-    async with scene(limits=ClientLimits(held_bytes_max=1 << 20)) as found:
+    async with scene(limits=LimitsSection(in_flight_bytes_max=1 << 20)) as found:
         clients = [await found.attacker() for _ in range(8)]
         for number, client in reversed(list(enumerate(clients))):
             for _ in range(4 + number):

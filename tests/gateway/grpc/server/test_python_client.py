@@ -8,7 +8,7 @@ from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ConditionFailed
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.gateway.grpc.server import http2_connection
-from tests.framework.gateway.grpc_server import SETTINGS, ServerHarness, serving
+from tests.framework.gateway.grpc_server import BATCH_OPERATIONS_MAX, ServerHarness, serving
 
 TIMEOUT_SECONDS = 60.0
 
@@ -30,12 +30,12 @@ async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness) ->
             await rc.put("k", b"v", if_absent=True)
         with pytest.raises(InvalidRequest):
             await rc.put(b"", b"")
-        too_many = [ops.put(f"k{number}", b"v") for number in range(SETTINGS.batch_operations_max + 1)]
+        too_many = [ops.put(f"k{number}", b"v") for number in range(BATCH_OPERATIONS_MAX + 1)]
         assert {BatchTooLarge} == {type(outcome) for outcome in await rc.batch(too_many)}
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(rc.put(f"k{number}", b"v"), name=f"put-{number}") for number in range(300)]
         assert all(task.result().revision > 0 for task in tasks)
-        async with rc.pipeline(window=SETTINGS.batch_operations_max) as pipeline:
+        async with rc.pipeline(window=BATCH_OPERATIONS_MAX) as pipeline:
             futures = [await pipeline.get(f"k{number}") for number in range(300)]
         assert [b"v"] * 300 == [(await future).value for future in futures]
 
@@ -54,7 +54,7 @@ async def test_the_blocking_client_makes_calls_and_streams(bench: ServerHarness)
                 rc.put("k", b"v", if_absent=True)
             with pytest.raises(InvalidRequest):
                 rc.put(b"", b"")
-            with rc.pipeline(window=SETTINGS.batch_operations_max) as pipeline:
+            with rc.pipeline(window=BATCH_OPERATIONS_MAX) as pipeline:
                 futures = [pipeline.put(f"k{number}", b"v") for number in range(500)]
             assert all(future.result().revision > 0 for future in futures)
 

@@ -10,12 +10,12 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, PreconditionFailed
 from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.server import grpcio_server
 from raftcache.gateway.grpc.server.health import LIVENESS, READINESS
 from raftcache.gateway.grpc.server.http2_connection import GOAWAY_TIMEOUT_NS, GrpcConnection
-from raftcache.gateway.listener import ClientLimits
 from raftcache.shard.request import Request
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, shard_map_pb2
 from tests.framework.gateway.caller import get_item, put_item
@@ -157,8 +157,8 @@ async def test_a_caller_that_hangs_up_is_forgotten(bench: ServerHarness) -> None
 
 
 async def test_calls_beyond_the_limit_are_refused(kind: str) -> None:
-    """At `in_flight_max` a further call is RESOURCE_EXHAUSTED with details, and works again afterwards."""
-    bench = await serving(kind, limits=ClientLimits(in_flight_max=2))
+    """At `in_flight_requests_max` a further call is RESOURCE_EXHAUSTED with details, and works again afterwards."""
+    bench = await serving(kind, limits=LimitsSection(in_flight_requests_max=2))
     node = bench.node
     node.hold = True
     async with asyncio.TaskGroup() as tasks:
@@ -195,7 +195,7 @@ async def test_an_oversized_message_is_told_the_limit_that_applies(bench: Server
 
 async def test_connections_beyond_the_limit_are_not_served(kind: str) -> None:
     """At `connections_max` a further client gets no connection, and the first keeps its own."""
-    bench = await serving(kind, limits=ClientLimits(connections_max=1))
+    bench = await serving(kind, limits=LimitsSection(connections_max=1))
     await put(bench, b"a")
     # Channels with equal options would share one connection.
     options = [("grpc.use_local_subchannel_pool", 1)]
@@ -214,8 +214,8 @@ async def test_connections_beyond_the_limit_are_not_served(kind: str) -> None:
 async def test_clients_leave_files_for_the_node() -> None:
     """A connection whose file descriptor is too high is refused with a message, however few connections there are."""
     with socket.socket() as lowest_free:
-        limits = ClientLimits(descriptors_max=lowest_free.fileno())
-    bench = await serving(limits=limits)
+        descriptors_max = lowest_free.fileno()
+    bench = await serving(descriptors_max=descriptors_max)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await put(bench, b"a")
     # On a busy machine the port has looked after it already, and it is gone.
@@ -226,8 +226,8 @@ async def test_clients_leave_files_for_the_node() -> None:
     await bench.stop()
     assert "LimitNOFILE" in (caught.value.details() or "")
     assert "LimitNOFILE" in bench.refused[0][2]
-    assert ("grpc.max_allowed_incoming_connections", limits.descriptors_max) in grpcio_server._options(
-        limits, 1, shared=False
+    assert ("grpc.max_allowed_incoming_connections", descriptors_max) in grpcio_server._options(
+        bench.clients, 1, shared=False
     ), "grpcio only counts"
 
 
@@ -386,7 +386,7 @@ async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch
 
 async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """Both servers count every call alike by method and code, including those that they refuse by themselves."""
-    bench = await serving(kind, limits=ClientLimits(in_flight_max=1))
+    bench = await serving(kind, limits=LimitsSection(in_flight_requests_max=1))
 
     async def outcome(call: grpc.aio.Call) -> str:
         name: str = (await call.code()).name

@@ -16,12 +16,12 @@ from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.auth.login import Login
 from raftcache.auth.password_verifier import ATTEMPTS_WAITING_MAX
 from raftcache.clock import NS_PER_SECOND
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.gateway.grpc.server.http2_connection import ANONYMOUS_CALL_BYTES, ANONYMOUS_STREAMS_MAX
 from raftcache.gateway.grpc.server.sign_in import LoginCache
-from raftcache.gateway.listener import ClientLimits
 from raftcache.net.http2 import frames
 from raftcache.net.http2.errors import NO_ERROR
 from raftcache.net.http2.grpc_wire import frame_message
@@ -74,7 +74,7 @@ class Scene:
 
     async def start(self, kind: str = "http2", **limits: int) -> ServerHarness:
         self.bench = await serving(
-            kind, auth=self.auth, node=MemoryNode(clock=self.clock), limits=ClientLimits(**limits)
+            kind, auth=self.auth, node=MemoryNode(clock=self.clock), limits=LimitsSection(**limits)
         )
         return self.bench
 
@@ -246,7 +246,7 @@ def test_the_login_cache_is_bounded_and_tells_certificates_apart() -> None:
 
 async def test_a_stranger_is_told_nothing_but_to_sign_in(scene: Scene, kind: str) -> None:
     """A wrong cluster id, an unknown namespace, a huge request and a node at its limit all get the same refusal."""
-    bench = await scene.start(kind, in_flight_max=0)
+    bench = await scene.start(kind, in_flight_requests_max=0)
     refusals = [
         await refused(bench.kv.Get(kv_pb2.GetRequest(key=b"k"))),
         await refused(bench.kv.Get(kv_pb2.GetRequest(key=b"k"), metadata=[("raftcache-cluster", "5")])),
@@ -290,7 +290,7 @@ async def test_a_strangers_gzip_bomb_is_not_unpacked(scene: Scene, path: bytes, 
 
 async def test_health_watches_of_strangers_take_no_place_of_a_signed_in_call(scene: Scene, kind: str) -> None:
     """A stranger may have only a few health watches open, and they do not count against the limit on calls in flight."""
-    bench = await scene.start(kind, in_flight_max=2, connections_max=ANONYMOUS_STREAMS_MAX)
+    bench = await scene.start(kind, in_flight_requests_max=2, connections_max=ANONYMOUS_STREAMS_MAX)
     health = health_pb2_grpc.HealthStub(bench.channel)
     watches = [health.Watch(health_pb2.HealthCheckRequest()) for _ in range(ANONYMOUS_STREAMS_MAX)]
     assert {health_pb2.HealthCheckResponse.SERVING} == {(await watch.read()).status for watch in watches}
@@ -326,7 +326,7 @@ async def test_the_oldest_stranger_makes_room_for_a_new_connection(scene: Scene)
 
 async def test_strangers_are_evicted_first_when_memory_runs_out(scene: Scene) -> None:
     """The open calls of a stranger are counted, and cost it the connection although a signed-in client holds more."""
-    bench = await scene.start(held_bytes_max=8 * ANONYMOUS_CALL_BYTES)
+    bench = await scene.start(in_flight_bytes_max=8 * ANONYMOUS_CALL_BYTES)
     user, stranger = await scene.connect(sign_in=True), await scene.connect()
     upload = user.open(signed(PUT, scene.token))
     user.send(frames.frame(frames.DATA, 0, upload, struct.pack(">BL", 0, 100_000)))

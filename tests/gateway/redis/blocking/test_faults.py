@@ -10,8 +10,8 @@ from raftcache.auth.authorizer import TableState
 from raftcache.catalog.metadata import without_node
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.clock import NS_PER_MS
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.connection import READ_AHEAD_BYTES_MAX
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
@@ -72,7 +72,7 @@ def test_a_pop_that_is_lost_on_its_way_is_repeated_only_for_a_connected_client(h
 @pytest.mark.slow
 def test_a_pop_in_doubt_outlasts_its_deadline_its_timeout_and_a_flush() -> None:
     """The pop has committed, but its response is lost, and then there is no leader for long. The client gets the element."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=1000))
+    servers = RedisServers(settings=RedisSection(deadline_ms=1000))
     nodes, waiter, writer = servers.nodes, block(servers.connect(), "BLPOP q 0.5"), servers.connect()
     nodes.lose_answers = is_pop
     writer.call("RPUSH q a b")
@@ -90,7 +90,7 @@ def test_a_pop_in_doubt_outlasts_its_deadline_its_timeout_and_a_flush() -> None:
 @pytest.mark.slow
 def test_without_a_leader_a_client_keeps_waiting_until_its_timeout() -> None:
     """No client gets TRYAGAIN, whether it has blocked before the leader was lost or after."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=1000))
+    servers = RedisServers(settings=RedisSection(deadline_ms=1000))
     nodes, writer = servers.nodes, servers.connect()
     writer.call("SET s 1")
     early, timed = block(servers.connect(), "BLPOP q 0"), block(servers.connect(), "BLPOP q 4")

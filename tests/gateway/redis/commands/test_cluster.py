@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.redis.state.topology import SCAN_CURSORS_MAX, ScanCursors, ScanPosition
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import pinned_slot
@@ -100,7 +100,7 @@ KEYS = [b"%d" % number for number in range(10)]
 
 
 def with_keys_at_first_node() -> tuple[RedisServers, list[Wire]]:
-    servers = RedisServers(kind="sharded", settings=RedisSettings())
+    servers = RedisServers(kind="sharded", settings=RedisSection())
     servers.nodes.make_leader(servers.nodes[1])
     servers.connect().pipeline(*[[b"SET", key, b"v"] for key in KEYS])
     return servers, opened(servers, *servers.nodes)

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.auth.table import AuthTable
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.config.settings import RedisSection
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.indexes import slot_index
@@ -42,7 +42,7 @@ def test_databases_are_separate_and_a_flush_frees_their_space(kind: str) -> None
 
 def test_no_database_is_created_or_flushed_during_a_restore() -> None:
     """Either would give a namespace another kind or slot than it has in the backup."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    servers = RedisServers(settings=RedisSection(deadline_ms=500))
     wire, node = servers.connect(), servers.nodes.lead()
     wire.call("GET k")
     administer(servers.nodes, node.administration.backups.begin_restore(1, revision=1, saved_ms=0, auth=AuthTable()))
@@ -74,7 +74,7 @@ def test_config_set_gives_the_selected_database_a_quota_and_a_policy(kind: str) 
 @pytest.mark.slow
 def test_a_database_evicts_also_after_a_flush() -> None:
     """No write is refused."""
-    servers = RedisServers(settings=RedisSettings(database_bytes_max=10_000))
+    servers = RedisServers(settings=RedisSection(database_bytes_max=10_000))
     wire = servers.connect()
     wire.call("FLUSHDB")
     assert [b"OK"] * 30 == [wire.call(f"SET {number} {'v' * 1000}") for number in range(30)]
@@ -102,7 +102,7 @@ def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply:
 @pytest.mark.slow
 def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     """A change of the cluster metadata alone is not enough for the reply OK."""
-    servers = RedisServers(shards=3, settings=RedisSettings())
+    servers = RedisServers(shards=3, settings=RedisSection())
     assert len({servers.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
     servers.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
     for node in servers.nodes:
@@ -113,7 +113,7 @@ def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
 @pytest.mark.slow
 def test_without_a_majority_a_flush_is_refused_and_info_works() -> None:
     """The refused flush does not happen later."""
-    servers = RedisServers(settings=RedisSettings())
+    servers = RedisServers(settings=RedisSection())
     node = servers.nodes.lead()
     wire = servers.connect(node)
     fill(wire, 1)

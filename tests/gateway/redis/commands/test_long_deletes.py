@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch import senders
 from raftcache.gateway.redis.dispatch.multi_slot import PIECE_OVERHEAD_BYTES
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
@@ -15,7 +15,6 @@ from raftcache.node.leader_reader import LeaderReader
 from raftcache.shard.request import Consistency, Request
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import DeleteKeys, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.delete_keys import pack_key
@@ -82,7 +81,7 @@ def test_other_commands_and_watched_keys_still_take_part() -> None:
 
 def test_the_size_of_the_values_is_no_limit() -> None:
     """The values are together larger than what a transaction may read."""
-    servers = RedisServers(1, kind="pinned", limits=(KvLimits(), GatewaySettings(batch_reply_bytes_max=100_000)))
+    servers = RedisServers(1, kind="pinned", limits=LimitsSection(batch_reply_bytes_max=100_000))
     wire = servers.connect(servers.nodes.lead())
     fill(wire, bytes(10_000))
     assert "batch_reply_bytes_max" in wire.pipeline("MULTI", [b"DEL", *KEYS], "GET other", "EXEC")[-1]
@@ -163,7 +162,7 @@ def test_a_transaction_deletes_no_more_keys_than_one_command(monkeypatch: pytest
 @pytest.mark.interpreted
 def test_a_refusal_is_counted_once_for_all_keys() -> None:
     """Counted for each key, its text would get the client disconnected for holding too much memory."""
-    limits = KvLimits(value_bytes_max=1000, transaction_bytes_max=100_000), GatewaySettings()
+    limits = LimitsSection(value_bytes_max=1000, transaction_bytes_max=100_000)
     servers = RedisServers(1, kind="pinned", limits=limits)
     node = servers.nodes.lead()
     wire = servers.connect(node)

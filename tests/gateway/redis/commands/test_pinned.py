@@ -8,10 +8,10 @@ import pytest
 
 from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.commands import key_listing
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, pinned_slot
 from raftcache.statemachine.operations import Delete, Operation, PutMany
@@ -159,7 +159,7 @@ def test_a_transaction_is_not_run_on_another_kind_of_database() -> None:
 @pytest.mark.slow
 def test_a_pipeline_waits_once_for_a_database_that_cannot_be_created() -> None:
     """All its commands fail at about the first one's deadline."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    servers = RedisServers(settings=RedisSection(deadline_ms=500))
     node = servers.nodes.lead()
     wire, begun_ns = servers.connect(node), node.clock.monotonic_ns()
     servers.nodes.isolate(node)

@@ -179,7 +179,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
 @pytest.mark.parametrize("commands", [["PSUBSCRIBE a* __key*"], ["PSUBSCRIBE a*", "PSUBSCRIBE __key*"]])
 def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     """A long pattern uses up the time budget of an event-loop iteration."""
-    servers = RedisServers(settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers = RedisServers(settings=replace(LONG_DEADLINE, turn_us=0))
     node = servers.nodes[1]
     wire = servers.connect(node)
     servers.connect(node).call("PSUBSCRIBE __key*")

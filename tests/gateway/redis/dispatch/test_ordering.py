@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
-from raftcache.gateway.redis.state.env import RedisSettings
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers
 
 
@@ -63,7 +63,7 @@ def test_pipelines_keep_their_order_across_a_failover(kind: str) -> None:
 @pytest.mark.slow
 def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     """A command that reaches its deadline gets an error that says what is known, and the connection stays open."""
-    servers = RedisServers(settings=RedisSettings())
+    servers = RedisServers(settings=RedisSection())
     wire = servers.connect(servers.nodes.lead())
     wire.call("SET n 1")
     servers.nodes.isolate(servers.nodes.lead())
@@ -96,7 +96,7 @@ def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
 
 def test_what_must_be_atomic_is_refused_over_slots() -> None:
     """A command that must be atomic is refused across slots, and with `redis.strict_multi` so is MULTI."""
-    wire = RedisServers(settings=RedisSettings(strict_multi=True), kind="sharded").connect()
+    wire = RedisServers(settings=RedisSection(strict_multi=True), kind="sharded").connect()
     assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
 

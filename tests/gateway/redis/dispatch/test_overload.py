@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.config.settings import RedisSection
 from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import RecordedRpc
 
@@ -33,7 +33,7 @@ def record(servers: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRp
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
     """The write is not resent although the leader serves other commands for three seconds first."""
-    servers = RedisServers(settings=RedisSettings())
+    servers = RedisServers(settings=RedisSection())
     wire, other = warm(servers), servers.connect()
     calls = record(servers, b"queued", hold=True)
     wire.send(command)
@@ -50,7 +50,7 @@ def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> Non
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
     """The write does not wait until the old leader counts as silent."""
-    servers = RedisServers(settings=RedisSettings())
+    servers = RedisServers(settings=RedisSection())
     wire, here = warm(servers), next(node for node in servers.nodes if not node.leads())
     calls = record(servers, b"queued", hold=True)
     wire.send(command)
@@ -63,7 +63,7 @@ def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
 
 def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> None:
     """A write at the local leader cannot be lost in transit, so it is not resent during three seconds without a response."""
-    servers = RedisServers(1, settings=RedisSettings(), sync_inline_below_ns=-1)
+    servers = RedisServers(1, settings=RedisSection(), sync_inline_below_us=-1)
     node = servers.nodes[1]
     wire = servers.connect(node)
     wire.call("SET warm 1")
@@ -80,7 +80,7 @@ def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> N
 @pytest.mark.slow
 def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
     """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=800))
+    servers = RedisServers(settings=RedisSection(deadline_ms=800))
     wires = [warm(servers) for _ in range(7)]
     record(servers, b"queued", hold=True)
     for number, wire in enumerate(wires):
@@ -93,7 +93,7 @@ def test_an_overloaded_leader_is_asked_once() -> None:
     servers = RedisServers()
     wire, gateway = warm(servers), servers.by_node[servers.nodes.lead()].env.gateway
     calls = record(servers, b"queued", hold=False)
-    gateway.in_flight.bytes += 2 * gateway.settings.in_flight_bytes_max
+    gateway.in_flight.bytes += 2 * gateway.limits.in_flight_bytes_max
     assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
 
 

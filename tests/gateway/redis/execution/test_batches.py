@@ -6,17 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_KEYS, BATCH_NS, CallBatch
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.layout import data_prefix
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put, SessionStamp, TimeToLive
 from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, script
@@ -96,7 +94,7 @@ def test_a_script_that_is_stopped_harms_no_other_of_its_batch(source: str, said:
 
 def test_slow_scripts_do_not_delay_the_commit_of_those_before_them() -> None:
     """The time of the batch runs out inside a transaction, which begins again in the next batch and counts once."""
-    servers = RedisServers(settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers = RedisServers(settings=replace(LONG_DEADLINE, turn_us=0))
     servers.connect().call(script(COUNT, "session"))
     leader, slow = servers.nodes.lead(), script("redis.call('ping') " + COUNT, "n")
     interpreter = servers.by_node[leader]._interpreter
@@ -188,14 +186,14 @@ def test_a_quota_refuses_only_the_call_that_exceeds_it() -> None:
 
 def test_calls_that_fit_the_limits_alone_succeed_together() -> None:
     """Their common commit would exceed `limits.transaction_bytes_max`."""
-    servers = RedisServers(limits=(KvLimits(transaction_bytes_max=50_000), GatewaySettings()))
+    servers = RedisServers(limits=LimitsSection(transaction_bytes_max=50_000))
     servers.connect().call(script(COUNT, "session"))
     assert [1, 1] == servers.together(*[[script(SET % "('x'):rep(30000)", key)] for key in ("{t}a", "{t}b")])
 
 
 def test_a_key_that_an_earlier_call_has_read_counts_against_the_limits_of_a_later_one() -> None:
     """So a call is refused in a batch exactly if it is refused alone."""
-    servers = RedisServers(limits=(KvLimits(), GatewaySettings(batch_reply_bytes_max=100_000)))
+    servers = RedisServers(limits=LimitsSection(batch_reply_bytes_max=100_000))
     servers.connect().pipeline([b"SET", b"{t}a", bytes(60_000)], [b"SET", b"{t}b", bytes(60_000)], INCR)
     source = "for _, key in ipairs(KEYS) do redis.call('strlen', key) end return 1"
     alone, refused = servers.together([script(source, "{t}a")], [script(source, "{t}a", "{t}b")])
@@ -226,7 +224,7 @@ def test_a_late_first_attempt_does_not_spoil_the_batch_that_it_joins(servers: Re
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 def test_a_deposed_leader_answers_no_script_from_its_own_state(command: str) -> None:
     """It still takes itself for the leader, and the script changes nothing."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    servers = RedisServers(settings=RedisSection(deadline_ms=500))
     old = servers.nodes.lead()
     wire = servers.connect(old)
     read = script("return redis.call('get', KEYS[1])", "k", command=command)

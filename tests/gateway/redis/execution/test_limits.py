@@ -7,21 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.execution import limits
 from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.protocol.parser import RespParser
-from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, RedisServers, Wire, Words
 
 PAGE = bytes(10_000)
-SMALL = (
-    KvLimits(transaction_bytes_max=50_000),
-    GatewaySettings(batch_reply_bytes_max=100_000, in_flight_bytes_max=200_000),
-)
-PAUSING = replace(LONG_DEADLINE, turn_ns=0)
+SMALL = LimitsSection(transaction_bytes_max=50_000, batch_reply_bytes_max=100_000, in_flight_bytes_max=200_000)
+PAUSING = replace(LONG_DEADLINE, turn_us=0)
 """The Redis server pauses after every step."""
 
 
@@ -170,7 +166,7 @@ def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     servers = RedisServers()
     wire = servers.connect()
     clients = wire.connection.client.env.limiter
-    clients.held_bytes += clients.limits.held_bytes_max // 4
+    clients.held_bytes += clients.limits.in_flight_bytes_max // 4
     wire.send("GET a", "GET b", "GET c")
     wire.connection.turn(0)
     assert (1, [None] * 3) == (clients.in_flight, wire.replies(3))

@@ -10,11 +10,11 @@ import pytest
 
 from faults.checkers.linearizability.objects import check_list
 from faults.history import Json, Op, Status
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.operations import CheckUnchanged
 from tests.framework.gateway.redis_servers import RedisServers, Words
@@ -87,14 +87,14 @@ def depose_leader(nodes: InProcessCluster) -> None:
     while nodes.lead() is old:
         for node in nodes:
             if node is not old:
-                node.clock.advance_ns(nodes.settings.tick_ns)
+                node.clock.advance_ns(nodes.settings.raft.tick_ns)
                 node.engine.tick()
         nodes.run()
 
 
 def simulate(seed: int) -> tuple[list[Op], int]:
     """Returns the history of one run, and the most calls that one commit of it has carried."""
-    servers, draw = RedisServers(settings=RedisSettings()), random.Random(seed)
+    servers, draw = RedisServers(settings=RedisSection()), random.Random(seed)
     nodes, history, clock, largest = servers.nodes, list[Op](), count(1), 0
     clients = [client(servers, node, draw, history, clock) for node in [*nodes] * (CLIENTS // 3)]
     nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number or draw.random() < 0.2

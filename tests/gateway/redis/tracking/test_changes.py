@@ -184,7 +184,7 @@ def test_copies_survive_a_leader_transfer_and_a_split(kind: str) -> None:
 def stale_copies(seed: int, *, tracks: bool = True) -> list[bytes]:
     """Runs rounds of random reads, writes and partitions, and returns the keys of the copies that stay stale after one."""
     rng, keys, stale = random.Random(seed), [b"k%d" % number for number in range(12)], []
-    settings = replace(LONG_DEADLINE, turn_ns=rng.choice([0, LONG_DEADLINE.turn_ns]), tracking_bytes_max=6000)
+    settings = replace(LONG_DEADLINE, turn_us=rng.choice([0, LONG_DEADLINE.turn_us]), tracking_bytes_max=6000)
     servers = RedisServers(4, shards=2, kind=("sharded", "pinned")[seed % 2], settings=settings)
     nodes = list(servers.nodes)
     readers = [CachingWire(servers.connect(node), options) for node in nodes for options in ("", "BCAST")]

@@ -158,7 +158,7 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
     nodes[3].kill()
 
     def after(seconds: int) -> Any:
-        nodes.tick(seconds * NS_PER_SECOND // nodes.settings.tick_ns)
+        nodes.tick(seconds * NS_PER_SECOND // nodes.settings.raft.tick_ns)
         for recorder in recorders * 2:  # a late timer fires twice
             recorder.end_window()
         return fetch(nodes, fetch_cluster_load)

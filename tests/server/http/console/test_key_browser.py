@@ -141,7 +141,7 @@ def test_browsing_leaves_no_trace() -> None:
     number = leader.engine.metadata.namespaces.named("lru").number
     for key in (b"a", b"b", b"c"):
         nodes.ask(leader, Put(key, b"v", ttl_ms=10_000, ttl_kind=TtlKind.SLIDING, namespace=number))
-    nodes.tick(6 * 10**9 // nodes.settings.tick_ns)
+    nodes.tick(6 * 10**9 // nodes.settings.raft.tick_ns)
     for _ in range(2):
         shown = bench.show(b"a", namespace="lru")
         assert (True, True) == (shown["sliding"], 0 < shown["ttl_ms"] < 5000)

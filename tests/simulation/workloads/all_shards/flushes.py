@@ -6,9 +6,9 @@ split: flush    after the reply, a shard serves the database's old number, or a 
 import itertools
 from functools import partial
 
+from raftcache.config.settings import RedisSection
 from raftcache.errors import NamespaceNotFound, RaftCacheError
 from raftcache.gateway.redis.state.databases import namespace_of_database
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.statemachine.operations import Get
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Steps
 from tests.simulation.workloads.feature import Outcome
@@ -31,7 +31,7 @@ class FlushWorkload(SequentialWorkload):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         kind = self.random.choice(["pinned", "sharded", "sharded"])
-        world.redis_settings = world.redis_settings or RedisSettings(database_kind=kind)
+        world.redis_settings = world.redis_settings or RedisSection(database_kind=kind)
         self._acknowledged: list[bytes] = []
 
     def start(self) -> None:

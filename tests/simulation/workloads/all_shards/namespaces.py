@@ -18,9 +18,9 @@ from functools import partial
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.cli.backup.restore import restore_requests
+from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.databases import namespace_of_database
-from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.node.admin.namespaces import NamespaceAdmin, _version
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
@@ -60,7 +60,7 @@ class NamespaceWorkload(SequentialWorkload):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         kind = self.random.choice(["pinned", "sharded"])
-        world.redis_settings = world.redis_settings or RedisSettings(database_kind=kind, deadline_ms=2_000)
+        world.redis_settings = world.redis_settings or RedisSection(database_kind=kind, deadline_ms=2_000)
         if self.random.random() < 0.5:
             world.auth = table_with_users(dict.fromkeys(["tenant", "guest"], prefix_role(b"", namespace=NAME)))
         world.on_backup.append(self._on_backup)

@@ -11,12 +11,12 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.server.listeners import build_routes
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import call_of
 from tests.simulation.workloads.all_shards.sequential import Done, SequentialWorkload, Steps, WrittenKeys
@@ -92,7 +92,7 @@ class RangeWorkload(SequentialWorkload):
                 self.world.fail("split: token", f"node {node.node} refuses a {method}: {response.message}")
 
     def _send(self, node: SimulatedNode, method: str, message: bytes, done: Done) -> None:
-        gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, KvLimits(), GatewaySettings())
+        gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, LimitsSection(), GatewaySettings())
         submit = KvService(gateway).attach(SimpleNamespace(deliver=lambda responses: done(responses[0][1])))
         call = call_of(method, message, deadline_ns=node.clock.monotonic_ns() + TIMEOUT_NS)
         self.world.after(0, partial(submit, [call]), kind=EventKind.CLIENT, node=node)

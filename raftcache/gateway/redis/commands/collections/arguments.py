@@ -3,10 +3,11 @@
 import math
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.arguments import parse_decimal
 from raftcache.gateway.redis.execution.command_table import parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
-from raftcache.statemachine.model.limits import INTEGER_MAX, KvLimits, check_value
+from raftcache.statemachine.model.limits import INTEGER_MAX, check_value
 
 ELEMENTS_PER_STEP: Final = 8
 """How many elements a long command adds, finds or removes between two points at which it may pause. Each may read a
@@ -14,7 +15,7 @@ page.
 """
 
 
-def check_elements(arguments: list[bytes], limits: KvLimits) -> None:
+def check_elements(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if any argument of a command that adds elements exceeds `limits.value_bytes_max`."""
     for argument in arguments:
         if len(argument) > limits.value_bytes_max:

@@ -4,11 +4,11 @@ import re
 from struct import Struct
 from typing import Final
 
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import ValueTooLarge
 from raftcache.gateway.redis.execution.command_table import parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
 from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
-from raftcache.statemachine.model.limits import KvLimits
 
 ID_PARTS: Final = Struct(">QQ")
 """The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
@@ -141,7 +141,7 @@ def _parse_amount(argument: bytes, option: str) -> int:
     return number
 
 
-def check_entry(arguments: list[bytes], limits: KvLimits) -> None:
+def check_entry(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if the fields and values of an XADD together exceed `limits.value_bytes_max`."""
     if sum(map(len, arguments)) > limits.value_bytes_max:
         size = sum(map(len, arguments[AddOptions(arguments, adds=True).fields_at :]))

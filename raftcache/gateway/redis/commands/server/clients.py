@@ -9,6 +9,7 @@ from typing import Final
 from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.auth.roles import Privilege
 from raftcache.clock import NS_PER_SECOND
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.server.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer
@@ -25,7 +26,6 @@ from raftcache.gateway.redis.protocol.replies import (
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.tracking.client import TrackingClient
-from raftcache.statemachine.model.limits import KvLimits
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))
 _BAD_ID: Final = "ERR client-id should be greater than 0"
@@ -46,7 +46,7 @@ def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
     return "OK"
 
 
-def check_names(arguments: list[bytes], limits: KvLimits) -> None:
+def check_names(arguments: list[bytes], limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if a client name or attribute among the arguments is longer than 1,024 bytes."""
     if len(max(arguments, key=len)) > 1024:
         raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")

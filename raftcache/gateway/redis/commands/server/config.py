@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
@@ -23,7 +24,6 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError,
 from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, DATABASES, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
 from raftcache.gateway.redis.state.notifications import EVENT_FLAGS
 from raftcache.gateway.redis.state.slow_log import SETTING_RANGES
-from raftcache.statemachine.model.limits import KvLimits
 
 SETTING_PATTERN_BYTES_MAX: Final = 128
 """CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
@@ -49,7 +49,7 @@ def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
         MAXMEMORY_POLICY: policy,
         "maxclients": str(client.env.limiter.limits.connections_max),
         _EVENTS: client.services.notifier.event_flags,
-        "proto-max-bulk-len": str(client.env.gateway.kv_limits.value_bytes_max),
+        "proto-max-bulk-len": str(client.env.gateway.limits.value_bytes_max),
         "save": "",
         "timeout": "0",
         **client.env.slow_log.settings(),
@@ -69,7 +69,7 @@ def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
     return {name.encode(): value.encode() for name, value in settings.items() if name in found}
 
 
-def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_config_set(arguments: list[bytes], limits: LimitsSection) -> None:
     """Checks that a CONFIG SET names only settings that it may change. Raises: `CommandError` for a name without a
     value; `InvalidRequest` for any other setting.
     """

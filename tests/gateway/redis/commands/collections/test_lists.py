@@ -4,8 +4,7 @@ import socket
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.config.settings import LimitsSection
 from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_servers import RedisServers
 
@@ -61,8 +60,8 @@ def test_blocking_commands_do_not_wait_in_a_transaction_or_script(redis: socket.
 @pytest.mark.slow
 def test_long_removals_write_little() -> None:
     """LTRIM and LREM remove more pages than one command may write or name, and the key keeps its TTL."""
-    limits = KvLimits(collection_page_bytes=64, value_bytes_max=1000, transaction_bytes_max=30_000)
-    servers = RedisServers(1, limits=(limits, GatewaySettings()), kind="pinned")
+    limits = LimitsSection(collection_page_bytes=64, value_bytes_max=1000, transaction_bytes_max=30_000)
+    servers = RedisServers(1, limits=limits, kind="pinned")
     wire, element = servers.connect(servers.nodes[1]), b"e" * 70
     for _ in range(45):
         wire.call([b"RPUSH", b"q", *[element] * 200])
@@ -77,8 +76,8 @@ def test_long_removals_write_little() -> None:
 
 def test_ltrim_keeps_elements_that_are_too_large_to_copy() -> None:
     """LTRIM trims in place if the few elements that it keeps are far larger than the average of their list."""
-    limits = KvLimits(value_bytes_max=5000, transaction_bytes_max=30_000)
-    servers = RedisServers(1, limits=(limits, GatewaySettings()))
+    limits = LimitsSection(value_bytes_max=5000, transaction_bytes_max=30_000)
+    servers = RedisServers(1, limits=limits)
     wire, large = servers.connect(servers.nodes[1]), b"e" * 5000
     for _ in range(7):
         wire.call([b"RPUSH", b"q", large])

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.config.settings import LimitsSection
 from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
-from tests.framework.gateway.redis_servers import LIMITS, RedisServers, Wire
+from tests.framework.gateway.redis_servers import RedisServers, Wire
 
 # K: a key; M: a member; D: many members; N: a number, or not.
 FORMS = [
@@ -70,8 +70,8 @@ def test_a_large_set_is_scanned_sampled_and_popped() -> None:
 @pytest.mark.slow
 def test_sets_beyond_the_memory_are_combined_in_blocks_or_refused() -> None:
     """Intersections and differences need no room for their inputs. A union or a result that is too large changes nothing."""
-    limits = KvLimits(value_bytes_max=1000, transaction_bytes_max=40_000)
-    servers = RedisServers(1, limits=(limits, replace(LIMITS[1], batch_reply_bytes_max=60_000)))
+    limits = LimitsSection(value_bytes_max=1000, transaction_bytes_max=40_000)
+    servers = RedisServers(1, limits=replace(limits, batch_reply_bytes_max=60_000))
     wire = servers.connect(servers.nodes[1])
     a = add(wire, b"{t}a", range(1600)) | add(wire, b"{t}a", range(1600, 2400))
     b, tiny = add(wire, b"{t}b", range(0, 3600, 3)), add(wire, b"{t}tiny", range(2390, 2410))

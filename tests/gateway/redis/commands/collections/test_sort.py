@@ -1,15 +1,14 @@
 """SORT gives the replies of a real Redis, and follows its patterns only to keys that the client may reach."""
 
 import socket
-from dataclasses import replace
 
 import pytest
 
 from raftcache.auth.roles import Access, Privilege, Role
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.config.settings import LimitsSection
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison
-from tests.framework.gateway.redis_servers import LIMITS, RedisServers, SecuredServers
+from tests.framework.gateway.redis_servers import RedisServers, SecuredServers
 
 # K: a key to sort; Q: one that has an order; E: an element; N: a number; O: an option; P: a pattern.
 FORMS = [
@@ -86,7 +85,7 @@ def test_patterns_need_the_right_to_read_every_key() -> None:
 
 def test_a_key_beyond_the_memory_is_not_sorted() -> None:
     """The refusal names the limit and stores nothing. Memory that an earlier SORT has used is free again."""
-    servers = RedisServers(1, kind="pinned", limits=(KvLimits(), replace(LIMITS[1], batch_reply_bytes_max=50_000)))
+    servers = RedisServers(1, kind="pinned", limits=LimitsSection(batch_reply_bytes_max=50_000))
     wire = servers.connect(servers.nodes[1])
     wire.call("RPUSH l" + " 2 1" * 100)
     assert [[b"1"]] * 3 == wire.pipeline("MULTI", *["SORT l LIMIT 0 1"] * 3, "EXEC")[-1]

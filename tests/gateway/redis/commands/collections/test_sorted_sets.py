@@ -1,13 +1,13 @@
 """The commands on sorted sets give the replies of a real Redis, and their costs are bounded."""
 
 import socket
+from dataclasses import replace
 
 import pytest
 
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra
 from raftcache.gateway.redis.execution import limits
-from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
 
@@ -134,7 +134,7 @@ def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyP
     wire = servers.connect(servers.nodes[1])
     fill(wire, b"z", 400)
     wire.pipeline("COPY z all", "COPY z popped", "EXPIRE z 1000")
-    servers.nodes[1].disk_free = servers.nodes[1].settings.disk_free_bytes_min - 1
+    servers.nodes[1].disk_free = servers.nodes[1].settings.storage.disk_free_bytes_min - 1
     servers.nodes.tick(3)
     assert wire.call("ZADD z 1 new").startswith("OOM")
     monkeypatch.setattr(limits, "CALL_PAGES_MAX", 60)
@@ -149,8 +149,8 @@ def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyP
 
 def test_a_combination_beyond_a_limit_is_refused_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """Too much memory, too large a result to store and too much work each get a final error that says which it is."""
-    kv_limits = KvLimits(value_bytes_max=10_000, transaction_bytes_max=20_000)
-    servers = RedisServers(1, limits=(kv_limits, GatewaySettings(batch_reply_bytes_max=200_000)), kind="pinned")
+    kv_limits = LimitsSection(value_bytes_max=10_000, transaction_bytes_max=20_000)
+    servers = RedisServers(1, limits=replace(kv_limits, batch_reply_bytes_max=200_000), kind="pinned")
     wire = servers.connect(servers.nodes[1])
     for at, key in enumerate([b"a", b"b", b"c", b"d"]):
         assert 300 == fill(wire, key, 300, 300 * at)

@@ -6,18 +6,18 @@ from dataclasses import replace
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import WrongType
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.status import _replica_status
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import data_prefix
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import CollectGarbage, Get
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX
 from tests.framework.gateway.redis_comparison import TINY_PAGES, check_pages_of
-from tests.framework.gateway.redis_servers import LIMITS, LONG_DEADLINE, RedisServers, Wire
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
 from tests.framework.nodes.cluster import SHARD
 
 
@@ -113,7 +113,7 @@ def test_other_clients_cannot_read_a_collection_as_a_value(servers: RedisServers
 @pytest.mark.parametrize("write", ["HSET h 1 new 199 new", "SET h plain"])
 def test_a_long_read_sees_one_version(write: str) -> None:
     """An HGETALL that pauses after every page runs again when its hash changes, and ends although the writes go on."""
-    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_ns=0), kind="pinned")
+    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_us=0), kind="pinned")
     node = servers.nodes[1]
     reader, writer = servers.connect(node), servers.connect(node)
     fill(writer, b"h", 200, b"old")
@@ -167,8 +167,8 @@ def test_a_full_quota_refuses_growth_and_allows_removal() -> None:
 
 def test_limits_refuse_a_command_whole() -> None:
     """An element beyond the value limit, or more bytes than one commit holds, get an error and change nothing."""
-    limits = KvLimits(value_bytes_max=10_000, transaction_bytes_max=50_000)
-    servers = RedisServers(1, limits=(limits, LIMITS[1]), kind="pinned")
+    limits = LimitsSection(value_bytes_max=10_000, transaction_bytes_max=50_000)
+    servers = RedisServers(1, limits=limits, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     for key in range(7):
         assert 1 == wire.call([b"HSET", b"h", b"%d" % key, bytes(10_000)])
@@ -207,7 +207,7 @@ def test_a_full_disk_accepts_only_what_removes() -> None:
     fill(wire, b"h", 100)
     wire.pipeline("RPUSH l a b c", "XADD s 1 f v", "XADD s 2 f v")
     for node in servers.nodes:
-        node.disk_free = node.settings.disk_free_bytes_min - 1
+        node.disk_free = node.settings.storage.disk_free_bytes_min - 1
     servers.nodes.tick(3)
     refused = ["HSET h new 1", "HSET h 1 other", "LSET l 0 x", "XADD s MAXLEN 1 3 f v"]
     refused.append([b"EVAL", b"redis.call('rpop', 'l') redis.call('hset', 'h', '2', 'other')", b"0"])
@@ -258,7 +258,7 @@ def test_a_huge_collection_does_not_slow_the_removal_of_other_keys(removal: str)
         wire.send("FLUSHDB")
     while machine.keys_in(namespace) > 1:
         if not servers.nodes[1].scheduler.step():
-            servers.nodes[1].clock.advance_ns(servers.nodes.settings.tick_ns)
+            servers.nodes[1].clock.advance_ns(servers.nodes.settings.raft.tick_ns)
             servers.nodes[1].engine.tick()
         counts.add(machine.keys_in(namespace))
     assert 2 == len(counts)
@@ -325,7 +325,7 @@ def test_a_huge_collection_does_not_starve_eviction() -> None:
 
 def test_a_large_commit_is_encoded_in_steps() -> None:
     """Commands that pause after every step, in a script too, and whose pages are encoded in parts, store what they should."""
-    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_us=0))
     wire, pairs = servers.connect(servers.nodes[1]), [b"%d" % (number // 2) for number in range(600)]
     script = b"redis.call('zadd', KEYS[1], unpack(ARGV)) return redis.call('zrange', KEYS[1], 0, -1)"
     assert pairs[::2] == wire.call([b"EVAL", script, b"1", b"z", *pairs])
@@ -339,7 +339,7 @@ def test_a_large_commit_is_encoded_in_steps() -> None:
 @pytest.mark.parametrize("in_script", [False, True])
 def test_a_refused_call_frees_its_collections_at_once(in_script: bool) -> None:
     """Its memory is no longer counted, so it must not wait for the garbage collector, which runs rarely."""
-    servers = RedisServers(1, limits=(KvLimits(value_bytes_max=1000, transaction_bytes_max=20_000), LIMITS[1]))
+    servers = RedisServers(1, limits=LimitsSection(value_bytes_max=1000, transaction_bytes_max=20_000))
     wire, command = servers.connect(servers.nodes[1]), [b"COPY", b"{t}h", b"{t}copy"]
     for first in range(0, 30, 10):
         wire.call([b"HSET", b"{t}h", *(part for at in range(first, first + 10) for part in (b"%d" % at, bytes(1000)))])

@@ -5,9 +5,9 @@ import socket
 
 import pytest
 
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.config.settings import LimitsSection
 from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
-from tests.framework.gateway.redis_servers import LIMITS, RedisServers
+from tests.framework.gateway.redis_servers import RedisServers
 
 TOP = 2**64 - 1
 # K: a key; N: the id of a new entry; I: any id; B: a bound; C: a count; F: fields and values; T: a way to trim.
@@ -116,7 +116,7 @@ def test_approximate_trimming_keeps_a_bounded_surplus() -> None:
 
 def test_an_entry_is_bounded_as_a_whole() -> None:
     """The fields and values of one entry together may be as large as a value, and no larger."""
-    servers = RedisServers(1, limits=(KvLimits(value_bytes_max=1000), LIMITS[1]), kind="pinned")
+    servers = RedisServers(1, limits=LimitsSection(value_bytes_max=1000), kind="pinned")
     wire = servers.connect(servers.nodes[1])
     assert b"1-0" == wire.call([b"XADD", b"s", b"1", b"a", bytes(499), b"b", bytes(499)])
     assert "1001 bytes together; limits.value_bytes_max" in wire.call(

@@ -9,8 +9,8 @@ from raftcache.auth.authorizer import TableState
 from raftcache.auth.password_verifier import ATTEMPTS_WAITING_MAX
 from raftcache.auth.roles import Access, Privilege, Role
 from raftcache.auth.table import AuthTable
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX
-from raftcache.gateway.redis.state.env import RedisSettings
 from tests.framework.auth import password_of, prefix_role
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, SecuredServers, Wire, packed
 
@@ -121,7 +121,7 @@ def test_switching_on_checks_the_credentials_of_open_connections(servers: Secure
 
 def test_switching_on_in_the_middle_of_a_long_command_causes_no_error() -> None:
     """A command that is checked in steps was admitted when it started."""
-    servers = SecuredServers(settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers = SecuredServers(settings=replace(LONG_DEADLINE, turn_us=0))
     servers.auth.add_user("ada", prefix_role(b"m:"))
     servers.switch(on=False)
     wire = servers.anonymous()
@@ -244,7 +244,7 @@ def test_exec_tells_nothing_about_a_watched_key_that_the_user_may_not_read(serve
 @pytest.mark.parametrize("state", [TableState.NO_CLUSTER, TableState.MISSING])
 def test_auth_waits_until_an_empty_node_has_the_users(state: TableState) -> None:
     """A node that has lost its data gets them within seconds. If it does not, the reply is TRYAGAIN, never WRONGPASS."""
-    servers = SecuredServers(settings=RedisSettings())
+    servers = SecuredServers(settings=RedisSection())
     servers.auth.add_user("ada", "readwrite")
     table, auth = servers.authorizer.table, [b"AUTH", b"ada", servers.auth.tokens["ada"]]
     servers.authorizer.set_table(AuthTable(enabled=True), state)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
-from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
 from raftcache.shard.activity import ActivityCounters
 from tests.framework.gateway.redis_servers import RedisServers, Wire, script
@@ -40,7 +40,7 @@ def test_info_counts_what_the_clients_of_this_node_did() -> None:
 @pytest.mark.slow
 def test_expiries_and_evictions_are_counted_and_outlast_a_flush() -> None:
     """A monitor would take a counter that falls for a restart."""
-    servers = RedisServers(shards=2, settings=RedisSettings(deadline_ms=20_000, database_bytes_max=100_000))
+    servers = RedisServers(shards=2, settings=RedisSection(deadline_ms=20_000, database_bytes_max=100_000))
     wire = servers.connect()
     wire.call("SET short 1 PX 1")
     servers.until(lambda: info(wire)["expired_keys"] == "1")
