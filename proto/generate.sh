@@ -25,6 +25,9 @@ generate() { # generate DIRECTORY
         --python_out="$1" --grpc_python_out="$1" \
         --mypy_out="quiet:$1" --mypy_grpc_out="quiet:$1" \
         $(find proto -name '*.proto' | LC_ALL=C sort)
+    # For type checkers only, each admin request names its response. That gives `AdminClient.send` its result type.
+    sed -i -E '/^class \w+Request\(/h; /^    DESCRIPTOR:/{p; z; x; s/^class (\w+)Request\(.*/    _response_type: \1Response/; /^$/d}' \
+        "$1"/raftcache/admin/v1/*_pb2.pyi
     # Files without a service get an empty gRPC module; it says nothing, so it is not kept.
     for module in $(find "$1/raftcache/v1" "$1/raftcache/admin/v1" -name '*_pb2_grpc.py'); do
         if ! grep -q '^class ' "$module"; then

@@ -113,7 +113,7 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
     files = {name: os.path.abspath(os.path.expanduser(path)) for name, path in paths.items() if path}
     credentials = target.credentials
     with AdminClient(target) as admin:
-        me = admin.call_with_retries("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
+        me = admin.call_with_retries(auth_pb2.WhoAmIRequest())
         profile = Profile(
             endpoints=list(target.endpoints),
             namespace=target.namespace,
@@ -131,7 +131,7 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
             # With a secret that is drawn here, a repeated call creates no second token.
             description = f"raftcache auth login on {socket.gethostname()}"[:256]
             request = auth_pb2.CreateTokenRequest(lifetime_ms=lifetime_ms, description=description, secret=new_token())
-            token = admin.call_with_retries("CreateToken", request, auth_pb2.CreateTokenResponse).token
+            token = admin.call_with_retries(request).token
             return replace(profile, token=request.secret.decode(), token_id=token.id, expires_ms=token.expires_ms)
     if not me.enabled:
         note("access control is off, so the cluster has not checked your credentials")
@@ -163,7 +163,7 @@ def _revoke(profile: Profile, timeout: float) -> CliError | None:
     try:
         with AdminClient(target) as admin:
             request = auth_pb2.RevokeTokenRequest(id=profile.token_id)
-            admin.call_with_retries("RevokeToken", request, auth_pb2.RevokeTokenResponse)
+            admin.call_with_retries(request)
     except (CliError, RaftCacheError) as error:
         # A node that itself refuses the token shows that it is void. A refused certificate shows nothing.
         if isinstance(error, Unauthenticated) and error.sent_by_node:

@@ -27,9 +27,8 @@ ADA = {"RAFTCACHE_USER": "ada", "RAFTCACHE_PASSWORD": PASSWORD}
 def administer(node: Node, method: str, **fields: Any) -> Any:
     """Calls a method of the auth service with the node's own token, and returns the response."""
     credentials = Credentials(token=(node.data / "admin.token").read_text())
-    request, response = (getattr(auth_pb2, method + kind) for kind in ("Request", "Response"))
     with AdminClient(Target((node.address,), "the test", TIMEOUT_SECONDS, credentials=credentials)) as admin:
-        return admin.call_with_retries(method, request(**fields), response)
+        return admin.call_with_retries(getattr(auth_pb2, f"{method}Request")(**fields))
 
 
 @pytest.fixture(scope="module")

@@ -179,6 +179,7 @@ class GetClusterRequest(_message.Message):
     """Asks for the status of the whole cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: GetClusterResponse
 
     def __init__(
         self,
@@ -374,6 +375,7 @@ class ListEventsRequest(_message.Message):
     """Asks for the newest events that meet all given conditions."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListEventsResponse
 
     SINCE_MS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
@@ -528,6 +530,7 @@ class ExamineNodeRequest(_message.Message):
     """Asks for the facts about one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ExamineNodeResponse
 
     NODE_FIELD_NUMBER: _builtins.int
     METRICS_FIELD_NUMBER: _builtins.int
@@ -584,6 +587,7 @@ class GetLoadRequest(_message.Message):
     """Asks for the cluster's current load."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: GetLoadResponse
 
     def __init__(
         self,
@@ -993,6 +997,7 @@ class InitRequest(_message.Message):
     """Creates a cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: InitResponse
 
     PEER_ADDRESSES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
@@ -1059,6 +1064,7 @@ class JoinNodeRequest(_message.Message):
     """Adds a fresh node."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: JoinNodeResponse
 
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     peer_address: _builtins.str
@@ -1107,6 +1113,7 @@ class ReplaceNodeRequest(_message.Message):
     """Replaces a node."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ReplaceNodeResponse
 
     NODES_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
@@ -1205,6 +1212,7 @@ class RemoveNodeRequest(_message.Message):
     """Removes a node."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RemoveNodeResponse
 
     NODE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
@@ -1253,6 +1261,7 @@ class ChangeReplicasRequest(_message.Message):
     """Changes one replica."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangeReplicasResponse
 
     SHARD_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
@@ -1327,6 +1336,7 @@ class SplitShardRequest(_message.Message):
     """Submits the job that splits a shard. Without `at` and `by_load`, it is split where its keys halve."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: SplitShardResponse
 
     SHARD_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
@@ -1401,6 +1411,7 @@ class ChangeNodesRequest(_message.Message):
     """Submits one job for some nodes."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangeNodesResponse
 
     @_typing.final
     class LabelsEntry(_message.Message):
@@ -1563,6 +1574,7 @@ class ListJobsRequest(_message.Message):
     """Asks for jobs."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListJobsResponse
 
     ENDED_FIELD_NUMBER: _builtins.int
     ended: _builtins.bool
@@ -1609,6 +1621,7 @@ class GetJobRequest(_message.Message):
     """Asks for one job."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: GetJobResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
@@ -1665,6 +1678,7 @@ class CancelJobRequest(_message.Message):
     """Cancels a job."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: CancelJobResponse
 
     ID_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
@@ -1715,6 +1729,7 @@ class TransferLeaderRequest(_message.Message):
     """Transfers a leadership."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: TransferLeaderResponse
 
     SHARD_FIELD_NUMBER: _builtins.int
     TARGET_NODE_FIELD_NUMBER: _builtins.int
@@ -1765,6 +1780,7 @@ class RecordRollingRestartRequest(_message.Message):
     """Submits or updates the job of a rolling restart or upgrade."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RecordRollingRestartResponse
 
     RUNNER_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
@@ -1833,6 +1849,7 @@ class RaiseFeatureLevelRequest(_message.Message):
     """Raises the feature level to the newest that the responding node supports."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RaiseFeatureLevelResponse
 
     DRY_RUN_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
@@ -1877,6 +1894,7 @@ class ChangeSettingRequest(_message.Message):
     """Changes one setting."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangeSettingResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
@@ -1929,6 +1947,7 @@ class LocateKeyRequest(_message.Message):
     """Asks where a key belongs."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: LocateKeyResponse
 
     KEY_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -2030,6 +2049,7 @@ class CreateNamespaceRequest(_message.Message):
     """Creates a namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: CreateNamespaceResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
@@ -2088,6 +2108,7 @@ class ChangeNamespaceRequest(_message.Message):
     """Changes settings of a namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangeNamespaceResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
@@ -2138,6 +2159,7 @@ class DropNamespaceRequest(_message.Message):
     """Drops a namespace. Succeeds if there is none of this name. Fails without a change if one of its shards has no leader."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: DropNamespaceResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -2182,6 +2204,7 @@ class ListNamespacesRequest(_message.Message):
     """Asks for namespaces."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListNamespacesResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -2383,6 +2406,7 @@ class CopyShardRequest(_message.Message):
     """Asks for a copy with all writes that were acknowledged before the first such request."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: CopyShardResponse
 
     OF_FIELD_NUMBER: _builtins.int
     BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
@@ -2437,6 +2461,7 @@ class ReadCopyRequest(_message.Message):
     """Reads a copy as a stream of compressed blocks. The last block marks the end."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ReadCopyResponse
 
     OF_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
@@ -2495,6 +2520,7 @@ class ReleaseCopyRequest(_message.Message):
     """Deletes a copy."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ReleaseCopyResponse
 
     OF_FIELD_NUMBER: _builtins.int
     @_builtins.property
@@ -2536,6 +2562,7 @@ class CopyAuthTableRequest(_message.Message):
     """Asks for the users, roles and tokens, to save them in a backup."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: CopyAuthTableResponse
 
     def __init__(
         self,
@@ -2579,6 +2606,7 @@ class ReportBackupRequest(_message.Message):
     """Changes what the cluster knows about its backups. An absent field changes nothing."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ReportBackupResponse
 
     AGE_MS_FIELD_NUMBER: _builtins.int
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
@@ -2629,6 +2657,7 @@ class BeginRestoreRequest(_message.Message):
     """Begins a restore, or continues it."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: BeginRestoreResponse
 
     BACKUP_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
@@ -2699,6 +2728,7 @@ class RestoreKeysRequest(_message.Message):
     """Writes keys of any shards. Those that have expired are left out."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RestoreKeysResponse
 
     BACKUP_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -2802,6 +2832,7 @@ class FinishRestoreRequest(_message.Message):
     """Says that all keys are written."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: FinishRestoreResponse
 
     BACKUP_FIELD_NUMBER: _builtins.int
     backup: _builtins.int
@@ -2844,6 +2875,7 @@ class RenameNamespaceRequest(_message.Message):
     """
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RenameNamespaceResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     NEW_NAME_FIELD_NUMBER: _builtins.int
@@ -2895,6 +2927,7 @@ class ReplaceNamespaceRequest(_message.Message):
     """
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ReplaceNamespaceResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     REPLACEMENT_FIELD_NUMBER: _builtins.int
@@ -2961,6 +2994,7 @@ class RunRedisCommandsRequest(_message.Message):
     """
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RunRedisCommandsResponse
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int

@@ -190,6 +190,7 @@ class WhoAmIRequest(_message.Message):
     """Asks who the caller is."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: WhoAmIResponse
 
     def __init__(
         self,
@@ -255,6 +256,7 @@ class GetAuthStatusRequest(_message.Message):
     """Asks for the state of access control."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: GetAuthStatusResponse
 
     def __init__(
         self,
@@ -368,6 +370,7 @@ class EnableAuthRequest(_message.Message):
     """Switches access control on."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: EnableAuthResponse
 
     FORCE_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
@@ -414,6 +417,7 @@ class DisableAuthRequest(_message.Message):
     """Switches access control off. Users, roles and tokens are kept."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: DisableAuthResponse
 
     def __init__(
         self,
@@ -491,6 +495,7 @@ class AddUserRequest(_message.Message):
     """Adds a user."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: AddUserResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
@@ -551,6 +556,7 @@ class ChangeUserRequest(_message.Message):
     """Changes the roles or the certificate name of a user."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangeUserResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     GRANT_ROLES_FIELD_NUMBER: _builtins.int
@@ -615,6 +621,7 @@ class ChangePasswordRequest(_message.Message):
     """Changes the passwords of a user. Its tokens stay valid."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangePasswordResponse
 
     USER_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
@@ -673,6 +680,7 @@ class DeleteUserRequest(_message.Message):
     """Deletes a user. Succeeds if there is none of this name."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: DeleteUserResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -719,6 +727,7 @@ class ListUsersRequest(_message.Message):
     """Asks for users."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListUsersResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
@@ -805,6 +814,7 @@ class CreateRoleRequest(_message.Message):
     """Creates a role."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: CreateRoleResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     RIGHTS_FIELD_NUMBER: _builtins.int
@@ -857,6 +867,7 @@ class ChangeRoleRequest(_message.Message):
     """Changes the rights of a role."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ChangeRoleResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
@@ -915,6 +926,7 @@ class DeleteRoleRequest(_message.Message):
     """Deletes a role. Succeeds if there is none of this name."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: DeleteRoleResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -961,6 +973,7 @@ class ListRolesRequest(_message.Message):
     """Asks for roles."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListRolesResponse
 
     NAME_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
@@ -1053,6 +1066,7 @@ class CreateTokenRequest(_message.Message):
     """Creates an API token, which has all rights of its user."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: CreateTokenResponse
 
     USER_FIELD_NUMBER: _builtins.int
     LIFETIME_MS_FIELD_NUMBER: _builtins.int
@@ -1123,6 +1137,7 @@ class RevokeTokenRequest(_message.Message):
     """Revokes an API token. Succeeds if there is none with this id."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: RevokeTokenResponse
 
     ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1169,6 +1184,7 @@ class ListTokensRequest(_message.Message):
     """Asks for API tokens."""
 
     DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListTokensResponse
 
     USER_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from raftcache.admin.v1 import auth_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.admin_client import AdminClient, AdminRequest, Response
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, Document, note, write_json
@@ -22,43 +22,34 @@ def _connect(target: Target, *, writes: bool) -> Iterator[AdminClient]:
         yield admin
 
 
-def _method_of(request: Any) -> tuple[str, Any]:
-    """Returns the name of the method of `AuthService` that takes `request`, and the type of its response."""
-    name = request.DESCRIPTOR.name.removesuffix("Request")
-    return name, getattr(auth_pb2, f"{name}Response")
-
-
-def fetch(target: Target, request: Any) -> Any:
+def fetch(target: Target, request: AdminRequest[Response]) -> Response:
     """Returns the response to a request of `AuthService` that changes nothing. Raises: `CliError`."""
-    name, response = _method_of(request)
     with _connect(target, writes=False) as admin:
-        return admin.read(name, request, response)
+        return admin.read(request)
 
 
 def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
     """Sends a request to list users, roles or tokens, page after page, and returns the entries of all pages. `field`
     names the repeated field of the response that holds them. Raises: `CliError`.
     """
-    name, response = _method_of(request)
     entries: list[Any] = []
     with _connect(target, writes=False) as admin:
         while True:
-            page = admin.read(name, request, response)
+            page = admin.read(request)
             entries += getattr(page, field)
             if not page.next:
                 return entries
             request.after = page.next
 
 
-def send_change(target: Target, request: Any) -> Any:
+def send_change(target: Target, request: AdminRequest[Response]) -> Response:
     """Returns the response to a request of `AuthService` that changes something. Raises: `CliError`."""
-    name, response = _method_of(request)
     with _connect(target, writes=True) as admin:
         if len(target.endpoints) > 1:
             # A change waits for its node until the deadline, so first find one that responds.
             with translate_errors(writes=False):
-                admin.read("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
-        return admin.change(name, request, response)
+                admin.read(auth_pb2.WhoAmIRequest())
+        return admin.send(request)
 
 
 def print_change(change: auth_pb2.AuthChange, output: str, *, secret: str = "", more: Document | None = None) -> None:

@@ -86,7 +86,7 @@ def restore_namespace(
                 continue
             change_namespace(admin, temporary, saved_limits(saved))
             rename = admin_pb2.RenameNamespaceRequest(name=temporary, new_name=into)
-            admin.call_with_retries("RenameNamespace", rename, admin_pb2.RenameNamespaceResponse)
+            admin.call_with_retries(rename)
             cleanup.pop_all()
             return counts
     raise CliError("nothing is restored", code=ExitCode.UNAVAILABLE, hint="`raftcache status` shows what is wrong")
@@ -96,7 +96,7 @@ def _drop_temporary_namespace(admin: AdminClient, name: str) -> None:
     """Drops the namespace of a restore that has failed. If that fails too, it prints the command that does it."""
     try:
         request = admin_pb2.DropNamespaceRequest(name=name)
-        admin.call_with_retries("DropNamespace", request, admin_pb2.DropNamespaceResponse)
+        admin.call_with_retries(request)
     except (CliError, RaftCacheError):
         note(f"a part of the keys may be left; to remove them: raftcache namespace drop {name} --yes")
 
@@ -115,7 +115,7 @@ def _create_temporary_namespace(admin: AdminClient, saved: Namespace, into: str)
     request = admin_pb2.CreateNamespaceRequest(name=into[: NAME_BYTES_MAX - len(suffix)] + suffix)
     pinned = is_pinned(saved.number)
     request.settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
-    admin.call_with_retries("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
+    admin.call_with_retries(request)
     return request.name
 
 

@@ -125,7 +125,7 @@ def restore_backup(
         begin = admin_pb2.BeginRestoreRequest(
             backup=manifest.id, revision=revision, saved_ms=manifest.started_ms, auth_table=auth.encode()
         )
-        begun = admin.call_with_retries("BeginRestore", begin, admin_pb2.BeginRestoreResponse)
+        begun = admin.call_with_retries(begin)
         for message in begun.notes:
             note(message)
         if auth.enabled and auth.users:
@@ -138,7 +138,7 @@ def restore_backup(
             with AdminClient(target, cluster) as own:
                 for keys, records in archive.read_shard(shard):
                     for request in restore_requests(manifest, shard.head, (keys, records)):
-                        own.call_with_retries("RestoreKeys", request, admin_pb2.RestoreKeysResponse)
+                        own.call_with_retries(request)
                     progress.advance(records=len(keys), size=sum(map(len, keys + records)))
 
         if begun.loaded:
@@ -147,12 +147,10 @@ def restore_backup(
             _create_namespaces(admin, manifest)
             with largest.explaining_limits():
                 if largest.request is not None:
-                    admin.call_with_retries("RestoreKeys", largest.request, admin_pb2.RestoreKeysResponse)
+                    admin.call_with_retries(largest.request)
                 progress.run([partial(load, shard) for shard in manifest.shards.values()], threads=THREADS)
             _restore_settings(admin, manifest)
-        admin.call_with_retries(
-            "FinishRestore", admin_pb2.FinishRestoreRequest(backup=manifest.id), admin_pb2.FinishRestoreResponse
-        )
+        admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
     return cluster, begun
 
 
@@ -280,9 +278,7 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
     restore. An existing namespace that is not pinned or sharded as in the backup, or is pinned to another slot, is
     dropped and created again. It is empty, since no earlier run has written to it.
     """
-    listed = admin.call_with_retries(
-        "ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse
-    )
+    listed = admin.call_with_retries(admin_pb2.ListNamespacesRequest())
     slots = {each.name: each.pinned_slot if each.HasField("pinned_slot") else None for each in listed.namespaces}
     for namespace in manifest.namespaces:
         name, slot = namespace.name, pinned_slot(namespace.number) if is_pinned(namespace.number) else None
@@ -292,10 +288,10 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
             continue
         if name in slots:
             drop = admin_pb2.DropNamespaceRequest(name=name)
-            admin.call_with_retries("DropNamespace", drop, admin_pb2.DropNamespaceResponse)
+            admin.call_with_retries(drop)
         request = admin_pb2.CreateNamespaceRequest(name=name, pinned_slot=slot)
         request.settings.kind = admin_pb2.NAMESPACE_KIND_SHARDED if slot is None else admin_pb2.NAMESPACE_KIND_PINNED
-        admin.call_with_retries("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
+        admin.call_with_retries(request)
 
 
 def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
@@ -304,7 +300,7 @@ def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
         change_namespace(admin, namespace.name, saved_limits(namespace))
     for name, value in manifest.settings.items():
         request = admin_pb2.ChangeSettingRequest(name=RENAMED_SETTINGS.get(name, name), value=value)
-        admin.call_with_retries("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
+        admin.call_with_retries(request)
 
 
 def saved_limits(namespace: Namespace) -> admin_pb2.NamespaceSettings:
@@ -322,4 +318,4 @@ def change_namespace(admin: AdminClient, name: str, settings: admin_pb2.Namespac
     responds.
     """
     request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
-    admin.call_with_retries("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse)
+    admin.call_with_retries(request)

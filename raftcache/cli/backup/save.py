@@ -131,7 +131,7 @@ def report_success(target: Target, manifest: BackupManifest) -> None:
     """Tells the cluster that the backup with this manifest has succeeded. Raises: `CliError`, `RaftCacheError`."""
     request = admin_pb2.ReportBackupRequest(age_ms=max(0, SystemClock().wall_ms() - manifest.started_ms))
     with AdminClient(target, manifest.cluster) as admin:
-        admin.call_with_retries("ReportBackup", request, admin_pb2.ReportBackupResponse)
+        admin.call_with_retries(request)
 
 
 def report_interval(target: Target, interval_ms: int) -> None:
@@ -141,7 +141,7 @@ def report_interval(target: Target, interval_ms: int) -> None:
     """
     request = admin_pb2.ReportBackupRequest(interval_ms=interval_ms)
     with AdminClient(target) as admin:
-        admin.call_with_retries("ReportBackup", request, admin_pb2.ReportBackupResponse)
+        admin.call_with_retries(request)
 
 
 def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, renames: int) -> None:
@@ -175,7 +175,7 @@ def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> a
 def _read_auth_table(admin: AdminClient) -> AuthTable:
     """Returns the cluster's current users, roles and tokens. Raises: `Corruption` if their checksum is wrong."""
     request = admin_pb2.CopyAuthTableRequest()
-    response = admin.call_with_retries("CopyAuthTable", request, admin_pb2.CopyAuthTableResponse)
+    response = admin.call_with_retries(request)
     if crc32c(response.auth_table) != response.crc32c:
         raise Corruption("the users and roles were damaged in transit")
     return decode_saved_table(response.auth_table)
@@ -294,7 +294,7 @@ class _SaveAttempt:
         by itself: the caller stops at the end of the data. Raises: `Corruption` if a checksum is wrong.
         """
         while True:
-            response = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)
+            response = admin.call_with_retries(request)
             data = response.data
             if crc32c(data) != response.crc32c:
                 raise Corruption(f"the bytes at {request.offset} were damaged in transit")
@@ -309,9 +309,9 @@ def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf, bytes_per_second: in
     copy's id once the copy is ready.
     """
     request = admin_pb2.CopyShardRequest(of=of, bytes_per_second=bytes_per_second)
-    return admin.call_with_retries("CopyShard", request, admin_pb2.CopyShardResponse)
+    return admin.call_with_retries(request)
 
 
 def _release_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:
     """Tells a node that it may delete its backup copy of a shard."""
-    admin.call_with_retries("ReleaseCopy", admin_pb2.ReleaseCopyRequest(of=of), admin_pb2.ReleaseCopyResponse)
+    admin.call_with_retries(admin_pb2.ReleaseCopyRequest(of=of))

@@ -116,7 +116,7 @@ def _follow(
 def _list_events(target: Target, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
     """Asks a node for the recorded cluster events that match `request`. Raises: `CliError`."""
     with translate_errors(writes=False), AdminClient(target) as admin:
-        return admin.query("ListEvents", request, admin_pb2.ListEventsResponse)
+        return admin.query(request)
 
 
 def _print_events(found: list[admin_pb2.ClusterEvent], silent: list[str], output: str) -> None:

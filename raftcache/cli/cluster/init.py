@@ -151,7 +151,7 @@ def _signs_in(target: Target) -> bool:
     """Returns whether the node at `target` accepts the credentials in `target`."""
     # A node without a cluster cannot check a password, and reports that it is unavailable.
     with suppress(Unauthenticated, Unavailable, CliError), AdminClient(target) as admin:
-        admin.read("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
+        admin.read(auth_pb2.WhoAmIRequest())
         return True
     return False
 
@@ -202,7 +202,7 @@ def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
     attempts = 1
     while True:
         try:
-            return admin.retry_during_startup(lambda: admin.init(request)).cluster
+            return admin.retry_during_startup(lambda: admin.send(request)).cluster
         except OutcomeUnknown as error:
             if attempts == INIT_ATTEMPTS or admin.seconds_left < LEADERS_SECONDS:
                 raise

@@ -161,7 +161,7 @@ def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) ->
     raftcache jobs cancel 12 --wait
     """
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
-        job = admin.cancel_job(admin_pb2.CancelJobRequest(id=find_job(admin, name).job.id, dry_run=dry_run))
+        job = admin.send(admin_pb2.CancelJobRequest(id=find_job(admin, name).job.id, dry_run=dry_run)).job
     if wait and not dry_run:
         job = wait_for_job(with_wait_timeout(target), job.id, wanted="cancelled")
     if output == JSON:

@@ -30,7 +30,7 @@ def transfer_leader(shard: int, to: str | None, target: Target, output: str) -> 
         request = admin_pb2.TransferLeaderRequest(shard=shard)
         if to is not None:
             request.target_node = find_node(cluster, to).node
-        description = admin.transfer_leader(request).description
+        description = admin.send(request).description
     if output == JSON:
         write_json("leader-transfer", {"shard": shard, "description": description})
     else:

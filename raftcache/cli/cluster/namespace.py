@@ -11,7 +11,7 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import losses
-from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.admin_client import AdminClient, AdminRequest, Response
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
@@ -108,7 +108,8 @@ def create(name: str, pinned: bool | None, settings: admin_pb2.NamespaceSettings
     """
     if pinned is not None:
         settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
-    _change(name, target, output, lambda admin: admin.create_namespace(name, settings))
+    changed = _change(admin_pb2.CreateNamespaceRequest(name=name, settings=settings), target)
+    _print_change(name, changed.description, output)
 
 
 @namespace.command("set")
@@ -131,7 +132,8 @@ def set_(name: str, settings: admin_pb2.NamespaceSettings, yes: bool, target: Ta
         raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")
     with translate_errors(writes=False):
         confirm(losses.of_settings(fetch_namespace(name, target), settings), yes=yes)
-    _change(name, target, output, lambda admin: admin.change_namespace(name, settings))
+    changed = _change(admin_pb2.ChangeNamespaceRequest(name=name, settings=settings), target)
+    _print_change(name, changed.description, output)
 
 
 @namespace.command()
@@ -153,7 +155,8 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
     # A script may repeat the command after the namespace is gone.
     with translate_errors(writes=False), suppress(NamespaceNotFound) if yes else nullcontext():
         confirm(losses.of_drop(fetch_namespace(name, target)), yes=yes)
-    _change(name, target, output, lambda admin: admin.drop_namespace(name))
+    changed = _change(admin_pb2.DropNamespaceRequest(name=name), target)
+    _print_change(name, changed.description, output)
 
 
 @namespace.command()
@@ -219,11 +222,11 @@ def show(name: str, target: Target, output: str) -> None:
         click.echo(f"{_overview_table([document])}\n\n{shares}")
 
 
-def _change(name: str, target: Target, output: str, call: Callable[[AdminClient], str]) -> None:
-    """Runs `call` with an admin client to change the namespace `name`, and prints the description that it returns."""
+def _change(request: AdminRequest[Response], target: Target) -> Response:
+    """Sends a change of a namespace to the endpoint that sees most of the cluster."""
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.choose_endpoint()
-        _print_change(name, call(admin), output)
+        return admin.send(request)
 
 
 def _print_change(name: str, description: str, output: str) -> None:

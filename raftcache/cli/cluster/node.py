@@ -78,7 +78,7 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     check_address(peer_address, "PEER_ADDRESS")
     with translate_errors(writes=True), AdminClient(with_default_timeout(ctx, target, JOIN_SECONDS)) as admin:
         request = admin_pb2.JoinNodeRequest(peer_address=peer_address)
-        joined = admin.retry_during_startup(lambda: admin.join_node(request))
+        joined = admin.retry_during_startup(lambda: admin.send(request))
     if output == JSON:
         write_json(
             "node-join", {"node": str(joined.node), "peer_address": peer_address, "description": joined.description}
@@ -167,7 +167,7 @@ def _submit_node_job(
             key=options.key,
             reason=options.reason,
         )
-        submit = partial(admin.change_nodes, request)
+        submit = partial(admin.send, request)
         if action == "decommission":
             loss = losses.of_leaving_nodes(cluster, request.nodes)
         else:
@@ -236,7 +236,7 @@ def replace(name: str, peer_address: str, force: bool, yes: bool, options: JobOp
             key=options.key,
             reason=options.reason,
         )
-        submit = partial(admin.replace_node, request)
+        submit = partial(admin.send, request)
         submitted = admin.retry_during_startup(submit, longer_seconds=ELECTION_SECONDS)
         confirm(losses.of_labels(cluster, nodes, submitted.labels), yes=yes or options.dry_run)
         if not options.dry_run:
@@ -263,7 +263,7 @@ def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
         # Fullest first: if a node refuses, none has been removed.
         found = sorted(find_nodes(admin.cluster(), name), key=lambda each: -each.replicas)
         requests = [admin_pb2.RemoveNodeRequest(node=each.node, dry_run=dry_run) for each in found]
-        description = "\n".join(admin.remove_node(request).description for request in requests)
+        description = "\n".join(admin.send(request).description for request in requests)
     if output == JSON:
         ids = [str(each.node) for each in found]
         write_json("node-remove", {"node": ids[0], "nodes": ids, "dry_run": dry_run, "description": description})

@@ -119,10 +119,10 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, opti
         loss = losses.of_voter_change(cluster, found, old=old, new=new)
         if loss and not options.dry_run:
             # Nobody is asked about a change that the cluster refuses.
-            admin.change_replicas(request)
+            admin.send(request)
         confirm(loss, yes=yes or options.dry_run)
         request.dry_run = options.dry_run
         admin.restart_deadline()
         with translate_errors(writes=not options.dry_run):
-            submitted = admin.change_replicas(request)
+            submitted = admin.send(request)
     options.show_outcome("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])

@@ -107,7 +107,7 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
         confirm(losses.of_replica_count(found, int(value)), yes=yes)
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()
-        changed = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value))
+        changed = admin.send(admin_pb2.ChangeSettingRequest(name=name, value=value))
     if output != JSON:
         click.echo(changed.description)
     if wait and changed.job:

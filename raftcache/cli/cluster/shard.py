@@ -68,7 +68,7 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     key = take_key(left, key_b64)
     reject_extra_arguments(left)
     with translate_errors(writes=False), AdminClient(target) as admin:
-        place = admin.locate(key, target.namespace)
+        place = admin.query(admin_pb2.LocateKeyRequest(key=key, namespace=target.namespace))
         cluster = admin.cluster()
     found = find_shard(cluster, place.shard)
     names = [node_name(cluster, replica.node) for replica in found.replicas]
@@ -111,5 +111,5 @@ def split(number: int, at: int | None, by: str | None, options: JobOptions) -> N
     with translate_errors(writes=not options.dry_run), AdminClient(call) as admin:
         if not options.key:  # A repeated command finds its job, even if the shard is gone by then.
             find_shard(admin.cluster(), number)
-        submitted = admin.split_shard(request)
+        submitted = admin.send(request)
     options.show_outcome("split", {"shard": number, "at": submitted.at}, submitted.description, [submitted.job])

@@ -284,7 +284,7 @@ def _init_cluster(cluster: DevCluster, *, auth: bool, replicas: int | None) -> N
                 cluster.password_file.write_text(secrets.token_hex(16) + "\n")
             request.admin, request.admin_password = ADMIN_USER, cluster.password_file.read_bytes().strip()
         note(f"making a cluster of {plural(cluster.shards, 'shard')}")
-        admin.init(request)
+        admin.send(request)
 
 
 def wait_leaders(cluster: DevCluster) -> int:

@@ -25,7 +25,7 @@ def check_access_control(admin: AdminClient, now_ms: int) -> list[CheckResult]:
     token that the caller may list expires soon. `now_ms` is the time in milliseconds since 1970.
     """
     try:
-        status = admin.query("GetAuthStatus", auth_pb2.GetAuthStatusRequest(), auth_pb2.GetAuthStatusResponse)
+        status = admin.query(auth_pb2.GetAuthStatusRequest())
     except (CliError, RaftCacheError) as error:
         return [CheckResult("access", WARNING, f"not examined: {error.message}", "see `raftcache auth status`")]
     # Listing tokens needs the catalog, and `status` reports it if that does not respond.
@@ -40,7 +40,7 @@ def _tokens(admin: AdminClient) -> Iterator[auth_pb2.Token]:
     request = auth_pb2.ListTokensRequest()
     while True:
         try:
-            page = admin.query("ListTokens", request, auth_pb2.ListTokensResponse)
+            page = admin.query(request)
         except (CliError, RaftCacheError):
             return
         yield from page.tokens

@@ -82,7 +82,7 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
         return admin_pb2.ExamineNodeResponse(error="no response")
     try:
         request = admin_pb2.ExamineNodeRequest(node=node.node, metrics=metrics)
-        return admin.query("ExamineNode", request, admin_pb2.ExamineNodeResponse)
+        return admin.query(request)
     except (CliError, RaftCacheError) as error:
         return admin_pb2.ExamineNodeResponse(error=error.message)
 

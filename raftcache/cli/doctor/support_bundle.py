@@ -88,7 +88,7 @@ def _event_files(admin: AdminClient) -> BundleFiles:
     """Yields the name and content of the support bundle's files with the cluster's recorded events, as text and as
     JSON.
     """
-    found = admin.query("ListEvents", admin_pb2.ListEventsRequest(limit=LIMIT_MAX), admin_pb2.ListEventsResponse)
+    found = admin.query(admin_pb2.ListEventsRequest(limit=LIMIT_MAX))
     yield "events.txt", click.unstyle("\n".join(map(event_text, found.events)))
     yield "events.json", json.dumps([event_document(event) for event in found.events], indent=1)
 
@@ -97,7 +97,7 @@ def _job_files(admin: AdminClient) -> BundleFiles:
     """Yields the name and content of the support bundle's file with the cluster's ended jobs, such as replica moves.
     Open jobs are part of the status.
     """
-    found = admin.query("ListJobs", admin_pb2.ListJobsRequest(ended=True), admin_pb2.ListJobsResponse)
+    found = admin.query(admin_pb2.ListJobsRequest(ended=True))
     yield "jobs-history.json", json.dumps([job_document(job) for job in found.jobs], indent=1)
 
 

@@ -73,7 +73,7 @@ class LoadPoller:
         anywhere = replace(self._target, endpoints=self._endpoints)
         with translate_errors(writes=False), AdminClient(anywhere, self._cluster_id) as admin:
             cluster = admin.cluster()
-            load = admin.read("GetLoad", admin_pb2.GetLoadRequest(), admin_pb2.GetLoadResponse)
+            load = admin.read(admin_pb2.GetLoadRequest())
         advertised = self._target.usable_addresses(node.client_address for node in cluster.nodes)
         down = {node.client_address for node in cluster.nodes if not node.alive}
         known = dict.fromkeys((*self._target.endpoints, *advertised))

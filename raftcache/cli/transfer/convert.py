@@ -38,7 +38,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             return f"namespace {name} is {'pinned' if pinned else 'sharded'} already: nothing to do"
         for taken in sorted({copy, old} & {each.name for each in admin.namespaces("")}):
             raise _leftover_error(taken)
-        admin.create_namespace(copy, admin_pb2.NamespaceSettings(kind=kind))
+        admin.send(admin_pb2.CreateNamespaceRequest(name=copy, settings=admin_pb2.NamespaceSettings(kind=kind)))
         # The node's list may be outdated, and creating a namespace succeeds if it exists. Only its shards know for sure.
         with open_client(replace(target, namespace=copy)) as client:
             if client.count():
@@ -54,11 +54,13 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
                 if_version=original.version,
                 if_replacement_version=filled.version,
             )
-            done = admin.write("ReplaceNamespace", request, admin_pb2.ReplaceNamespaceResponse).description
+            admin.restart_deadline()
+            done = admin.send(request).description
         except (CliError, RaftCacheError, KeyboardInterrupt):
             note(f"namespace {name} has all its keys; `raftcache namespace list` shows its kind")
             with suppress(CliError, RaftCacheError):
-                admin.write("DropNamespace", admin_pb2.DropNamespaceRequest(name=copy), admin_pb2.DropNamespaceResponse)
+                admin.restart_deadline()
+                admin.send(admin_pb2.DropNamespaceRequest(name=copy))
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
 

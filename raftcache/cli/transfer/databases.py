@@ -19,7 +19,7 @@ def is_database(namespace: str) -> bool:
 def has_databases(admin: AdminClient) -> bool:
     """Returns whether the cluster has a Redis database that the user may see. It returns False if the request fails."""
     try:
-        listed = admin.read("ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse)
+        listed = admin.read(admin_pb2.ListNamespacesRequest())
     except (CliError, RaftCacheError):
         return False
     return any(is_database(each.name) for each in listed.namespaces)
@@ -46,7 +46,7 @@ def _create_missing_database(admin: AdminClient, name: str) -> None:
         admin.namespaces(name)
     except NamespaceNotFound:
         try:
-            admin.create_namespace(name, admin_pb2.NamespaceSettings())
+            admin.send(admin_pb2.CreateNamespaceRequest(name=name, settings=admin_pb2.NamespaceSettings()))
         except PermissionDenied as error:
             raise CliError(
                 f"namespace {name} does not exist yet, and {error.message}",

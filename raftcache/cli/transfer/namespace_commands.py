@@ -29,19 +29,19 @@ class NamespaceCommands:
 
     def read(self, commands: list[Command]) -> list[Any]:
         """Runs commands that change nothing, and returns their replies. It retries while no node responds."""
-        call = self._admin.call_with_retries
-        response = call("RunRedisCommands", self._request(commands), admin_pb2.RunRedisCommandsResponse)
+        response = self._admin.call_with_retries(self._request(commands))
         return [_decode(BytesIO(reply)) for reply in response.replies]
 
     def write(self, commands: list[Command]) -> list[Any]:
         """Runs commands at most once, and returns their replies."""
-        response = self._admin.write("RunRedisCommands", self._request(commands), admin_pb2.RunRedisCommandsResponse)
+        self._admin.restart_deadline()
+        response = self._admin.send(self._request(commands))
         return [_decode(BytesIO(reply)) for reply in response.replies]
 
     def default_ttl_ms(self) -> int:
         """Returns the TTL that the namespace gives to keys that are written without one, or 0 if it gives none."""
         request = admin_pb2.ListNamespacesRequest(name=self._namespace or "default")
-        listed = self._admin.call_with_retries("ListNamespaces", request, admin_pb2.ListNamespacesResponse)
+        listed = self._admin.call_with_retries(request)
         return listed.namespaces[0].settings.default_ttl_ms
 
     def _request(self, commands: list[Command]) -> admin_pb2.RunRedisCommandsRequest:

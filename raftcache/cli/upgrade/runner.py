@@ -175,7 +175,7 @@ class RollingRunner:
         """Sleeps for one poll interval, fetches the cluster's status, and returns the next step."""
         time.sleep(POLL_SECONDS)
         request = admin_pb2.GetClusterRequest()
-        return self._plan.next_step(self._admin.call_with_retries("GetCluster", request, admin_pb2.GetClusterResponse))
+        return self._plan.next_step(self._admin.call_with_retries(request))
 
     def _poll_and_record(self) -> WaitForCluster | RestartHost | FinishRestart:
         """Polls the cluster for the next step of the rolling restart, and returns it after noting it in the job that
@@ -213,7 +213,7 @@ class RollingRunner:
         if not self._raises_level:
             return f"all nodes run {release}; the feature level is unchanged"
         request = admin_pb2.RaiseFeatureLevelRequest(dry_run=dry_run)
-        raised = self._admin.call_with_retries("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
+        raised = self._admin.call_with_retries(request)
         return f"all nodes run {release}; {raised.description}"
 
     def _record(
@@ -230,9 +230,7 @@ class RollingRunner:
             note=words,
             state=state,
         )
-        recorded = self._admin.call_with_retries(
-            "RecordRollingRestart", request, admin_pb2.RecordRollingRestartResponse
-        )
+        recorded = self._admin.call_with_retries(request)
         self._job_id = recorded.job
         if not plan.release:
             plan.done.update(recorded.done_nodes)

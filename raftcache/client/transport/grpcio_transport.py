@@ -100,8 +100,9 @@ class GrpcioTransport:
     def _connect(self, endpoint: str, seconds: float) -> CallFailure | None:
         """Adds a channel to `endpoint` if that responds to a health check, even with an error. Returns the check's failure."""
         self._channels[endpoint] = _new_channel(endpoint, self._tls)
+        check: Any = self._channels[endpoint].unary_unary(HEALTH_CHECK)
         try:
-            self._channels[endpoint].unary_unary(HEALTH_CHECK)(b"", timeout=seconds)
+            check(b"", timeout=seconds)
         except grpc.RpcError as error:
             return self._on_error(endpoint, error)
         return None

@@ -26,7 +26,7 @@ def test_every_setting_of_release_0_3_0_is_restored() -> None:
     admin, settings = Mock(), ClusterSettings()
     _restore_settings(cast("AdminClient", admin), BackupManifest(id=1, cluster=1, settings=saved, started_ms=0))
     for call in admin.call_with_retries.call_args_list:
-        settings = with_changed_setting(settings, name=call.args[1].name, value=call.args[1].value)
+        settings = with_changed_setting(settings, name=call.args[0].name, value=call.args[0].value)
     expected = ClusterSettings(
         read_leases=True,
         heal=False,

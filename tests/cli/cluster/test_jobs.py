@@ -31,7 +31,8 @@ def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
 
     caller = AdminCaller(standalone_authorizer(), Login("nowhere"), "test")
 
-    def ask(_: AdminClient, endpoint: str, name: str, request: Any, *rest: Any) -> Any:
+    def ask(_: AdminClient, endpoint: str, request: Any, *rest: Any) -> Any:
+        name = type(request).__name__.removesuffix("Request")
         nodes.tick()
         method = methods[f"/{SERVICE}/{name}"]
         return administer(nodes, method._run(request, *[caller] * method._takes_caller))
@@ -126,9 +127,9 @@ def test_a_change_waits_for_the_catalog_as_long_as_the_timeout_allows(monkeypatc
     responses = [expired, expired, admin_pb2.DropNamespaceResponse(description="dropped")]
     monkeypatch.setattr(AdminClient, "_call", lambda *_: responses.pop(0))
     with AdminClient(Target(("a:1",), "--endpoint", 1)) as hurried, pytest.raises(DeadlineExpired):
-        hurried.drop_namespace("pages")
+        hurried.send(admin_pb2.DropNamespaceRequest(name="pages"))
     with AdminClient(Target(("a:1",), "--endpoint", 600)) as patient:
-        assert "dropped" == patient.drop_namespace("pages")
+        assert "dropped" == patient.send(admin_pb2.DropNamespaceRequest(name="pages")).description
 
 
 def test_wait_for_a_replica_count_fails_if_hosts_are_too_few(nodes: InProcessCluster, run: Run) -> None:

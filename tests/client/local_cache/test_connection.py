@@ -91,7 +91,8 @@ def test_a_failed_stream_is_followed_by_one_that_frees_its_copies(
 EXIT = """
 import sys, raftcache
 from raftcache.client.local_cache import connection
-connection.CLOSE_SECONDS = connection.CONNECT_SECONDS = 60
+from raftcache.client.transport.http2 import reconnect
+connection.CLOSE_SECONDS = reconnect.CONNECT_SECONDS = 60
 client = raftcache.Client(sys.argv[1], cache=raftcache.Cache())
 client._driver.core.cache._connection_to(sys.argv[1]).fetch(b"k", 1)
 sys.stdin.read()

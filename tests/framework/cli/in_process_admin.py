@@ -21,7 +21,8 @@ def serve_admin_calls(
     methods = admin_methods(node.administration, servers.by_node[node].env.gateway, servers.by_node[node].run_commands)
     caller = AdminCaller(servers.authorizer, Login("nowhere"), "test")
 
-    def ask(_: AdminClient, endpoint: str, name: str, request: Any, *rest: Any) -> Any:
+    def ask(_: AdminClient, endpoint: str, request: Any, *rest: Any) -> Any:
+        name = type(request).__name__.removesuffix("Request")
         before(request)
         method = methods[f"/{SERVICE}/{name}"]
         return administer(servers.nodes, method._run(request, *[caller] * method._takes_caller))

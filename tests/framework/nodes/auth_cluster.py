@@ -161,7 +161,8 @@ class AuthCluster:
     def serve_commands(self) -> None:
         """Makes the commands that run in this process call these nodes. The endpoint 127.0.0.1:N is node N."""
 
-        def call(client: AdminClient, endpoint: str, name: str, request: Any, *_: Any) -> Any:
+        def call(client: AdminClient, endpoint: str, request: Any, *_: Any) -> Any:
+            name = type(request).__name__.removesuffix("Request")
             login = login_from_header(ADDRESS, client._authorization.current().encode())
             fields = {field.name: value for field, value in request.ListFields()}
             try:

@@ -17,6 +17,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+from google.protobuf.message import Message
+
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.backup import save
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -81,9 +83,10 @@ class SimulatedSave:
     # --- In the command's thread --------------------------------------------------------------------------------------
 
     def cluster(self) -> admin_pb2.GetClusterResponse:
-        return self.call_with_retries("GetCluster", None, admin_pb2.GetClusterResponse)
+        return self.call_with_retries(admin_pb2.GetClusterRequest())
 
-    def call_with_retries(self, name: str, request: Any, response: type) -> Any:
+    def call_with_retries(self, request: Any) -> Any:
+        name = type(request).__name__.removesuffix("Request")
         # A backup reads the users as its first and as its last step.
         if name == "CopyAuthTable" and self._is_interrupted():
             raise CliError("the backup is interrupted", code=ExitCode.UNAVAILABLE)
@@ -92,7 +95,7 @@ class SimulatedSave:
             outcome = self._wait(
                 partial(self._workload.admin, partial(self._serve, name, request), timeout_ms=ATTEMPT_MS)
             )
-            if isinstance(outcome, response):
+            if isinstance(outcome, Message):
                 return outcome
             if outcome.definite and not outcome.retryable and not isinstance(outcome, DeadlineExpired):
                 raise outcome
