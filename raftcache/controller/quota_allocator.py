@@ -33,7 +33,7 @@ from raftcache.shard.cache.namespace_usage import (
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, ReplySink, Request
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE, EncodedReplicaUsage
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NamespaceUsageReport
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE, SlotRanges, is_pinned
 from raftcache.statemachine.operations import SetNamespaces
@@ -130,7 +130,7 @@ class QuotaAllocator:
         """
         registry, clock = self._registry, self._env.clock
         others = sorted(node for node in registry.metadata.nodes if node != registry.node)
-        own = read_reports(node_usage(registry, clock, leaders_only=True))
+        own = read_reports(node_usage(self._env, registry, leaders_only=True))
         round_ = self._round = UsageRound(set(others), own, len(registry.owners))
         deadline_ns = clock.monotonic_ns() + RPC_TIMEOUT_NS
         for node in others:
@@ -138,7 +138,7 @@ class QuotaAllocator:
             self._env.rpc.call(node, NAMESPACE_USAGE, True, on_reply, deadline_ns)
         self._maybe_end_round(round_)
 
-    def _on_reply(self, round_: UsageRound, node: NodeId, usage: list[EncodedReplicaUsage] | RaftCacheError) -> None:
+    def _on_reply(self, round_: UsageRound, node: NodeId, usage: NamespaceUsageReport | RaftCacheError) -> None:
         """Adds one node's report of its shards' namespace usage to the running round of quota allocation, and ends the
         round if it is complete. An error counts as a response without reports.
         """

@@ -8,7 +8,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
 from raftcache.node.admin.event_replication import LIST_EVENTS, keeper_nodes
-from raftcache.node.admin.model import EXAMINE_NODE, LATEST_LOAD, ClusterLoad, NodeExamination
+from raftcache.node.admin.model import EXAMINE_NODE, NODE_LOAD, ClusterLoad, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.telemetry.events import EventFilter, JournalEvent
@@ -60,7 +60,7 @@ class DiagnosticsAdmin:
         metadata = self._node.require_engine().metadata
         names = {each.number: name for name, each in metadata.namespaces.by_name.items()}
         load = ClusterLoad({}, defaultdict(float), {name: defaultdict(float) for name in names.values()})
-        for node, window in (await self._peers.call_all(metadata.nodes, LATEST_LOAD, None)).items():
+        for node, window in (await self._peers.call_all(metadata.nodes, NODE_LOAD, False)).items():
             if window.figures:
                 load.nodes[node] = window.figures
             for shard, rate in window.shards:

@@ -187,9 +187,12 @@ class NodeExamination:
 EXAMINE_NODE = Rpc(78, bool, NodeExamination, timeout_ms=1500)
 """Returns the facts about the receiver. If the request is True, its metrics are included."""
 
+LoadHistory = dict[str, list[float | None]]
+"""Time series by name, with one value for each window, newest first. None means that a window had no samples."""
+
 
 @dataclass(slots=True)
-class LoadWindow:
+class NodeLoad:
     """One node's load in its latest window of 5 s. It is empty until the first window has ended."""
 
     figures: dict[str, float | None] = field(default_factory=dict)
@@ -198,6 +201,14 @@ class LoadWindow:
     """`(shard, requests per second)` for each replica that got requests."""
     namespaces: list[tuple[int, str, float]] = field(default_factory=list)
     """`(namespace number, what, rate per second)`, where `what` is hits, misses, evictions or expirations."""
+
+    # The details, which only the console asks for.
+    hot_keys: list[tuple[int, bytes, float]] = field(default_factory=list)
+    """`(namespace number, key, operations per second)` for the most used keys."""
+    history: LoadHistory = field(default_factory=dict)
+    namespaces_last_minute: list[tuple[int, str, float]] = field(default_factory=list)
+    errors: list[tuple[str, str, int]] = field(default_factory=list)
+    """`(method, gRPC status, count)` for the requests that have failed in the last ten minutes."""
 
 
 @dataclass(slots=True)
@@ -212,5 +223,5 @@ class ClusterLoad:
     """The hits, misses, evictions and expirations per second, by the namespace's name. Rates of 0 are left out."""
 
 
-LATEST_LOAD = Rpc(75, None, LoadWindow, timeout_ms=1500)
-"""Returns the receiver's load in its latest window of 5 s."""
+NODE_LOAD = Rpc(140, bool, NodeLoad, timeout_ms=1500)
+"""Returns the receiver's load, with the details if the request is True."""

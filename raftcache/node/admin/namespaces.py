@@ -25,7 +25,7 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_LOOKUPS, NAMESPACE_USAGE, SuspendedPart
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NamespaceUsageReport, SuspendedPart
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
@@ -92,7 +92,7 @@ class NamespaceAdmin:
 
         listed = await self._update(checked)
         namespace = listed.named(name)
-        reports = await self._collect_statistics(leaders=True)
+        reports = await _decode_reports(await self._collect_usage(leaders=True))
         shares, excess = self._info(namespace, reports).shares, ""
         size, keys = sum([share.used_bytes for share in shares]), sum([share.keys for share in shares])
         if size > namespace.bytes_max or keys > namespace.keys_max:
@@ -175,13 +175,13 @@ class NamespaceAdmin:
         """
         listed = self._node.require_engine().metadata.namespaces
         namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
-        reports = await self._collect_statistics(leaders=False)
-        lookups = await self._peers.call_all(self._node.require_engine().metadata.nodes, NAMESPACE_LOOKUPS, None)
+        usage = await self._collect_usage(leaders=False)
+        reports = await _decode_reports(usage)
         described = []
         for namespace in namespaces:
             info = self._info(namespace, reports)
-            for of_node in lookups.values():
-                hits, misses = of_node.get(namespace.number, (0, 0))
+            for of_node in usage:
+                hits, misses = of_node.lookups.get(namespace.number, (0, 0))
                 info.hits += hits
                 info.misses += misses
             described.append(info)
@@ -214,8 +214,8 @@ class NamespaceAdmin:
             return f"{response}; some shards do not know it yet, and will follow: see `raftcache status`"
         return response
 
-    async def _collect_statistics(self, *, leaders: bool) -> list[ReplicaUsageReport]:
-        """Returns the namespace usage reports of all replicas, or only of the shards' leaders if `leaders` is set.
+    async def _collect_usage(self, *, leaders: bool) -> list[NamespaceUsageReport]:
+        """Returns the nodes' reports on all replicas, or only on the shards' leaders if `leaders` is set.
 
         If a shard that takes part in a split sends no report, all reports are collected again. After
         `SPLIT_TIMEOUT_NS`, the result is returned without that shard.
@@ -224,24 +224,13 @@ class NamespaceAdmin:
         give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS
         while True:
             before = self._shards()
-            reports = await self._collect_usage(leaders=leaders)
-            silent = self._shards() - {report.shard for report in reports}
+            usage = list((await self._peers.call_all(registry.metadata.nodes, NAMESPACE_USAGE, leaders)).values())
+            silent = self._shards() - {replica.shard for of_node in usage for replica in of_node.replicas}
             changes = [registry.metadata.shards[shard].change for shard in silent]
             is_splitting = silent - before or any(isinstance(change, Split | NewShard) for change in changes)
             if not is_splitting or self._node.clock.monotonic_ns() >= give_up_ns:
-                return reports
+                return usage
             await asyncio.sleep(POLL_SECONDS)
-
-    async def _collect_usage(self, *, leaders: bool) -> list[ReplicaUsageReport]:
-        """Asks all nodes for the namespace usage of their replicas, or with `leaders` only of the replicas that lead."""
-        nodes = self._node.require_engine().metadata.nodes
-        responses = (await self._peers.call_all(nodes, NAMESPACE_USAGE, leaders)).values()
-        reports: list[ReplicaUsageReport] = []
-        for response in responses:
-            reports += read_reports(response)
-            # With thousands of shards, decoding all responses at once would stall the event loop.
-            await asyncio.sleep(0)
-        return reports
 
     def _shards(self) -> set[ShardId]:
         """Returns the shards that own hash slots, and so hold keys of namespaces. A shard that a split has closed is
@@ -274,6 +263,15 @@ class NamespaceAdmin:
 def _version(namespace: Namespace, changes: int) -> str:
     """Returns the `NamespaceInfo.version` of a namespace whose shards have counted this many changes of its keys."""
     return f"{namespace.number}.{changes}"
+
+
+async def _decode_reports(usage: list[NamespaceUsageReport]) -> list[ReplicaUsageReport]:
+    """Returns the report of each replica. It pauses after each node, or thousands of shards would stall the event loop."""
+    reports: list[ReplicaUsageReport] = []
+    for of_node in usage:
+        reports += read_reports(of_node)
+        await asyncio.sleep(0)
+    return reports
 
 
 def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]) -> None:

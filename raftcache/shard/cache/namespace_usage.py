@@ -3,10 +3,10 @@
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.clock import Clock
 from raftcache.ids import ShardId
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.rpc.messages import EncodedReplicaUsage
+from raftcache.shard.rpc.messages import EncodedReplicaUsage, NamespaceUsageReport
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation, QuotaShare
 
@@ -37,11 +37,9 @@ class ReplicaUsageReport:
     """The usage of each namespace, by namespace number."""
 
 
-def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> list[EncodedReplicaUsage]:
-    """Returns the size and the eviction counts of each namespace at this node's replicas, for quota allocation
-    and statistics. It covers the replicas that own hash slots, or with `leaders_only` just the leaders among them.
-    """
-    now_ns, replicas = clock.monotonic_ns(), []
+def node_usage(env: Env, registry: ReplicaRegistry, leaders_only: bool) -> NamespaceUsageReport:
+    """Serves `NAMESPACE_USAGE`. Only replicas that own slots are reported."""
+    now_ns, replicas = env.clock.monotonic_ns(), []
     for replica in registry.replicas.values():
         machine = replica.machine
         if (
@@ -54,7 +52,7 @@ def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> l
             namespaces, now_ms = machine.namespaces, replica.clock.now_ms(now_ns)
             rows = [_counters(namespaces, number, now_ms) for number in namespaces.shares]
             replicas.append(EncodedReplicaUsage(replica.shard, machine.applied_index, namespaces.allocation, rows))
-    return replicas
+    return NamespaceUsageReport(replicas, env.activity.lookups())
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[NamespaceTotals, int, int]:
@@ -65,14 +63,14 @@ def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[Nam
     return totals, 0, 0
 
 
-def read_reports(usage: list[EncodedReplicaUsage]) -> list[ReplicaUsageReport]:
+def read_reports(usage: NamespaceUsageReport) -> list[ReplicaUsageReport]:
     """Decodes a node's response about namespace usage into one report per replica, with the size, quota and counters of
     each namespace.
 
     Raises: `ValueError` if a report is malformed.
     """
     reports = []
-    for replica in usage:
+    for replica in usage.replicas:
         allocation = replica.allocation
         pairs = zip(allocation.shares, replica.counters, strict=True)
         namespaces = {share.namespace.number: ReplicaNamespaceUsage(share, *row) for share, row in pairs}

@@ -180,6 +180,18 @@ class EncodedReplicaUsage(Struct, array_like=True):
     """For each namespace of the allocation, its totals, and the bytes and the keys of quota that a write lacked."""
 
 
+class NamespaceUsageReport(Struct, array_like=True):
+    """One node's statistics of all namespaces."""
+
+    replicas: list[EncodedReplicaUsage]
+    lookups: dict[int, tuple[int, int]]
+    """The hits and the misses that the node has counted since it started, by namespace number."""
+
+
+NAMESPACE_USAGE: Final = Rpc(141, bool, NamespaceUsageReport, timeout_ms=1500)
+"""Returns the receiver's report. If the request is True, it includes only the replicas that lead."""
+
+
 class SuspendedPart(Struct):
     """The changes and locks that one shard reports for a suspended namespace."""
 
@@ -198,10 +210,6 @@ ADOPT_NAMESPACES: Final = Rpc(110, int, AdoptingShards | None, timeout_ms=1000)
 """Makes the receiver fetch the list of namespaces of this epoch from the sender, and propose it to the shards that it
 leads. Returns its replicas that have applied the list, or None if the node itself still lacks it.
 """
-NAMESPACE_USAGE: Final = Rpc(14, bool, list[EncodedReplicaUsage], timeout_ms=1500)
-"""Returns the namespace usage of the receiver's replicas. If the request is True, only leaders are included."""
-NAMESPACE_LOOKUPS: Final = Rpc(121, None, dict[int, tuple[int, int]], timeout_ms=1500)
-"""Returns the hits and the misses that the receiver has counted since it started, by namespace number."""
 
 # --- Watches ----------------------------------------------------------------------------------------------------------
 

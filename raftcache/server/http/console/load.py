@@ -11,20 +11,18 @@ Rules of this file:
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import accumulate, zip_longest
 from typing import Generic, TypeVar
 
-from msgspec import Struct, structs
-
 from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import ReplicaId
-from raftcache.node.admin.model import LATEST_LOAD, LoadWindow
+from raftcache.node.admin.model import NODE_LOAD, LoadHistory, NodeLoad
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
-from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.telemetry.metrics import Metrics
@@ -35,32 +33,9 @@ HOT_KEYS_MAX = 10
 NAMESPACE_WINDOWS = 12
 """The windows over which a namespace's rates are averaged: a minute, so that a quiet one has a hit ratio too."""
 
-LoadHistory = dict[str, list[float | None]]
-"""Time series by name, with one value for each window, newest first. None means that a window had no samples."""
-
 _Counted = TypeVar("_Counted")
 _RATE = "operations_per_second"
 _ACTIVITIES = ("hits", "misses", "evictions", "expirations")
-
-
-class NodeLoad(Struct):
-    """One node's report to the web console: its load in the latest window of 5 s, and the history of earlier windows."""
-
-    node: dict[str, float | None] = {}
-    """The node's rates, latencies and use of resources by name. It is empty before the first window has ended."""
-    shards: list[tuple[int, float]] = []
-    """`(shard, requests per second)` for each replica that got requests."""
-    hot_keys: list[tuple[int, bytes, float]] = []
-    """`(namespace, key, operations per second)` for the most used keys."""
-    history: LoadHistory = {}
-    namespaces: list[tuple[int, str, float]] = []
-    """`(namespace, what, rate per second)` for the hits, misses, evictions and expirations of the last minute."""
-    errors: list[tuple[str, str, int]] = []
-    """`(method, gRPC status, count)` for the requests that have failed in the last ten minutes."""
-
-
-CONSOLE_LOAD = Rpc(79, None, NodeLoad, timeout_ms=1500)
-"""The RPC that returns the receiver's load for the web console."""
 
 
 class WindowedCounts(Generic[_Counted]):
@@ -118,8 +93,7 @@ class LoadRecorder:
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
         self._latest = NodeLoad()
-        node.env.rpc.serve(CONSOLE_LOAD, self._report)
-        node.env.rpc.serve(LATEST_LOAD, self._latest_window)
+        node.env.rpc.serve(NODE_LOAD, self._report)
 
     def end_window(self) -> None:
         """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If the process was
@@ -135,10 +109,11 @@ class LoadRecorder:
         for name, value in point.items():
             self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
         self._latest = NodeLoad(
-            node=point
+            figures=point
             | self._resources()
             | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
             shards=self._shard_rates(seconds),
+            namespaces=[(*counted, rate) for counted, rate in self._activity.latest_rates().items()],
             hot_keys=[(namespace, key, count / seconds) for (namespace, key), count in hot.items()],
         )
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
@@ -200,19 +175,14 @@ class LoadRecorder:
         counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 
-    def _latest_window(self, _: None) -> LoadWindow:
-        """Returns this node's load in the latest window of 5 s, for `raftcache cluster top`."""
-        namespaces = [(*counted, rate) for counted, rate in self._activity.latest_rates().items()]
-        return LoadWindow(self._latest.node, self._latest.shards, namespaces)
-
-    def _report(self, _: None) -> NodeLoad:
-        """Serves the RPC with which the web console asks for this node's load: returns the latest window's figures and
-        the history of earlier ones.
-        """
-        return structs.replace(
+    def _report(self, with_details: bool) -> NodeLoad:
+        """Serves `NODE_LOAD`."""
+        if not with_details:
+            return replace(self._latest, hot_keys=[])
+        return replace(
             self._latest,
             history={name: list(values) for name, values in self._history.items()},
-            namespaces=[(*counted, rate) for counted, rate in self._activity.rates().items()],
+            namespaces_last_minute=[(*counted, rate) for counted, rate in self._activity.rates().items()],
             errors=[(*kind, count) for kind, count in self._errors.increase().items()],
         )
 
@@ -236,13 +206,13 @@ async def fetch_cluster_load(node: Node) -> Document:
 
     Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
     """
-    reports = await PeerClient(node).call_all(node.require_engine().metadata.nodes, CONSOLE_LOAD, None)
+    reports = await PeerClient(node).call_all(node.require_engine().metadata.nodes, NODE_LOAD, True)
     shards: defaultdict[int, float] = defaultdict(float)
     keys: defaultdict[NamespacedKey, float] = defaultdict(float)
     activity: defaultdict[tuple[int, str], float] = defaultdict(float)
     errors = Counter[tuple[str, str]]()
     for report in reports.values():
-        for namespace, what, rate in report.namespaces:
+        for namespace, what, rate in report.namespaces_last_minute:
             activity[namespace, what] += rate
         for method, code, count in report.errors:
             errors[method, code] += count
@@ -269,7 +239,9 @@ async def fetch_cluster_load(node: Node) -> Document:
         ],
         "errors": [{"method": method, "code": code, "count": count} for (method, code), count in errors.most_common()],
         "shards": [{"shard": shard, "requests_per_second": rate} for shard, rate in _busiest_first(shards)],
-        "nodes": [{"node": str(node_id), **report.node} for node_id, report in sorted(reports.items()) if report.node],
+        "nodes": [
+            {"node": str(node_id), **report.figures} for node_id, report in sorted(reports.items()) if report.figures
+        ],
         "history": merge_histories([report.history for report in reports.values()]),
     }
 
