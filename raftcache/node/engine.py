@@ -49,6 +49,7 @@ from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage
 from raftcache.shard.cache.page_gc import PageGc
+from raftcache.shard.cache.read_gossip import ReadGossip
 from raftcache.shard.client_cache.delegations import CacheTotals
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.client_cache.leader import CacheContext
@@ -144,7 +145,8 @@ class Engine:
         cache_context = CacheContext(
             env, self.registry, self.ready_queue, self.pending, self.internal_proposals, self.space_guard, CacheTotals()
         )
-        self.client_caches = ClientCacheHub(cache_context, self.lifecycle, self._on_keys_read)
+        self.read_gossip = ReadGossip(env, self.registry)
+        self.client_caches = ClientCacheHub(cache_context, self.lifecycle, self.read_gossip.collect)
         self.clock_sync = ClockSync(env, self.registry, self.ready_queue, self.client_caches)
         self.expiry = KeyExpirer(
             env, self.registry, self.ready_queue, self.space_guard, self.pending, self.internal_proposals
@@ -251,7 +253,7 @@ class Engine:
         serve(rpcs.PULL_METADATA, self.replicated_metadata.changes_since)
         serve(rpcs.PUSH_METADATA, self.replicated_metadata.apply_changes)
         serve(rpcs.READ_CLOCKS, self.clock_sync.read_clocks)
-        serve(rpcs.GOSSIP_READS, self.evictions.read_gossip.on_keys_read)
+        serve(rpcs.GOSSIP_READS, self.read_gossip.on_keys_read)
         serve_deferred(rpcs.EVICTION_ORDER, self.evictions.warmup.on_page_request)
         serve(rpcs.NAMESPACE_USAGE, partial(node_usage, self._env, self.registry))
         serve_deferred(rpcs.FETCH_HISTORY, self.watches.fetcher.on_history_request)
@@ -469,7 +471,7 @@ class Engine:
                 served = served and not self._read_budget.spent()
                 replica.serve_reads(now_ns, self._read_budget, read_bytes_max)
             self.expiry.release_reads(replica)
-            self.evictions.on_reads_served(replica)
+            self.read_gossip.collect(replica)
             if replica.is_leader and not replica.is_clock_synced:
                 self.clock_sync.begin(replica)
             if (
@@ -483,10 +485,6 @@ class Engine:
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return served
-
-    def _on_keys_read(self, replica: Replica) -> None:
-        """Tells the eviction policies of the shard's other replicas which keys caching clients have read."""
-        self.evictions.on_reads_served(replica)
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
         """Applies a replica's committed entries to its state machine, until this event-loop iteration's limit on
@@ -617,6 +615,7 @@ class Engine:
         every(1, self.clock_sync.tick)
         every(1, self.client_caches.tick)
         every(1, self.expiry.tick)
+        every(1, self.read_gossip.tick)
         every(1, self.evictions.tick)
         every(1, self.router.tick)
         every(1, self.space_guard.tick)

@@ -21,7 +21,6 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Term
 from raftcache.shard.cache.eviction_warmup import EvictionWarmup
-from raftcache.shard.cache.read_gossip import ReadGossip
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -94,7 +93,6 @@ class Evictor:
         caches: ClientCacheHub,
     ) -> None:
         self.warmup = EvictionWarmup(env, registry, lifecycle, on_progress=ready_queue.add)
-        self.read_gossip = ReadGossip(env, registry)
         self.stalls = 0
         """How often a shard's writes were stalled for eviction; exported as a metric."""
         self._registry = registry
@@ -107,11 +105,8 @@ class Evictor:
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
-        """Proposes the evictions that no client write has triggered. It also does the periodic work that keeps the
-        eviction orders of all replicas complete and alike (`EvictionWarmup`, `ReadGossip`).
-        """
+        """Proposes the evictions that no client write has triggered, and advances the `EvictionWarmup`."""
         self.warmup.tick()
-        self.read_gossip.tick()
         self._progress = {name: each for name, each in self._progress.items() if self._is_evicting(*name)}
         for replica in self._registry.to_visit():
             machine = replica.machine
@@ -130,13 +125,6 @@ class Evictor:
         """Returns whether `replica` is still a leader on this node, and the namespace has an eviction policy."""
         here = replica.is_leader and self._registry.is_running(replica)
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
-
-    def on_reads_served(self, replica: Replica) -> None:
-        """Queues the keys that the replica has just read to be sent to the shard's other replicas, so that their
-        eviction orders count them as used too.
-        """
-        if replica.machine is not None and replica.machine.table.hits:
-            self.read_gossip.collect(replica, replica.machine)
 
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
         """Makes a leader propose evictions, ahead of its queued client writes, for the namespaces that exceed their

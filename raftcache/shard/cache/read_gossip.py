@@ -22,7 +22,6 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import GOSSIP_READS, KeysRead
-from raftcache.statemachine.machine import StateMachine
 
 KEYS_PER_MESSAGE: Final = 512
 """A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
@@ -48,11 +47,14 @@ class ReadGossip:
         self._sample_keys_left = SAMPLE_KEYS_PER_TICK
         self._in_flight: dict[NodeId, int] = {}
 
-    def collect(self, replica: Replica, machine: StateMachine) -> None:
+    def collect(self, replica: Replica) -> None:
         """Takes the keys that the replica has just read from its state machine, and buffers them for the shard's other
         replicas, whose LRU and S3-FIFO orders should count them as used. They are sent once a message is full, or at
         the next tick.
         """
+        machine = replica.machine
+        if machine is None or not machine.table.hits:
+            return
         hits = machine.table.hits
         for namespace, keys in hits.items():
             sample = keys[: self._sample_keys_left]
