@@ -59,6 +59,17 @@ class _WaitingWrite:
         """Whether the write is back in the leader's queue."""
 
 
+class _ExpectedRetry:
+    """The record of a slot to which writes were refused with `RecallPending`."""
+
+    def __init__(self) -> None:
+        self.refused_ns = 0
+        """The time of the latest refusal."""
+        self.since_ns = _NEVER
+        """For the metrics, when the first refused write began to wait. A write counts only in its first slot."""
+        self.awaits_grace = False
+
+
 class RecallGate:
     """Keeps each write of one leader out of the log until no client can answer reads of its keys from a cache. It
     implements `KeyGate`.
@@ -88,11 +99,7 @@ class RecallGate:
         self._waiting_by_slot: dict[Slot, int] = {}
         self._blocked_orders: set[tuple[int, Slot]] = set()
         """The namespaces and slots in which a write that must keep its order waits. Later ones wait behind it."""
-        self._refused_until_ns: dict[Slot, int] = {}
-        self._refused_waits: dict[Slot, tuple[int, bool]] = {}
-        """For the metrics, since when the refused writes to a slot have waited, and whether for the clients of an
-        earlier leader.
-        """
+        self._refused: dict[Slot, _ExpectedRetry] = {}
         self._namespace_write: tuple[WrittenNamespaces, int] | None = None
         """The last write of whole namespaces, such as a flush, that had to wait, and until when clients may not cache
         their keys.
@@ -106,13 +113,13 @@ class RecallGate:
 
     def expects_retries(self) -> bool:
         """Returns whether a write was refused a moment ago because a client cached its key, and may be sent again."""
-        return bool(self._refused_until_ns)
+        return bool(self._refused)
 
     def expects_write_to(self, slot: Slot) -> bool:
         """Returns whether a write to `slot` waits here or is about to be retried, so that no client may begin to cache
         a key of it.
         """
-        return slot in self._waiting_by_slot or slot in self._refused_until_ns
+        return slot in self._waiting_by_slot or slot in self._refused
 
     def expects_end_of(self, delegation: Delegation, now_ns: int) -> bool:
         """Returns whether a write that changes the whole namespace of `delegation`, such as a flush, waits here or is
@@ -168,7 +175,7 @@ class RecallGate:
             or isinstance(operation, OptimisticCommit)
             or (is_forwarded and not request.ordered)
         ):
-            is_hopeless = write.awaits_grace or any(slot in self._refused_until_ns for slot in write.slots)
+            is_hopeless = write.awaits_grace or any(slot in self._refused for slot in write.slots)
             write.refuse_at_ns = now_ns if is_hopeless else now_ns + SESSION_WAIT_NS
         self._add(write)
 
@@ -259,9 +266,11 @@ class RecallGate:
         `RETRY_EXPECTED_NS`, no client may begin to cache a key of its slots.
         """
         self._forget(write, is_retried=True)
-        self._refused_waits.setdefault(write.slots[0], (write.since_ns, write.awaits_grace))
         for slot in write.slots:
-            self._refused_until_ns[slot] = now_ns + RETRY_EXPECTED_NS
+            self._refused.setdefault(slot, _ExpectedRetry()).refused_ns = now_ns
+        retry = self._refused[write.slots[0]]
+        if retry.since_ns == _NEVER:
+            retry.since_ns, retry.awaits_grace = write.since_ns, write.awaits_grace
         who = "a client of the previous leader" if write.awaits_grace else "a client that has not responded yet"
         refusal = RecallPending(f"{who} may have the key in its cache; nothing was changed: retry the write")
         self._pending.reply(write.request, refusal, self._machine.shard)
@@ -273,10 +282,11 @@ class RecallGate:
         """
         for write in [write for write in self._waiting.values() if write.request.replied]:
             self._forget(write)
-        for slot in [slot for slot in self._refused_waits if self._refused_until_ns[slot] <= now_ns]:
-            since_ns, grace = self._refused_waits.pop(slot)
-            self._observer.awaited_caches(self._refused_until_ns[slot] - RETRY_EXPECTED_NS - since_ns, grace=grace)
-        self._refused_until_ns = {slot: until for slot, until in self._refused_until_ns.items() if until > now_ns}
+        for slot, retry in list(self._refused.items()):
+            if now_ns - retry.refused_ns >= RETRY_EXPECTED_NS:
+                del self._refused[slot]
+                if retry.since_ns != _NEVER:
+                    self._observer.awaited_caches(retry.refused_ns - retry.since_ns, grace=retry.awaits_grace)
         self._check_at_ns = now_ns
 
     def take_all(self) -> list[Request]:
