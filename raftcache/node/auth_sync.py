@@ -33,8 +33,8 @@ RETRY_EVERY_NS: Final = 200 * NS_PER_MS
 """How often a node tries to read the catalog while it refuses clients because its copy of the users and roles is
 missing or may be out of date.
 """
-CUT_OFF_AFTER_NS: Final = 5 * NS_PER_SECOND
-"""After how long without a successful read of the catalog a node reports that it is cut off. An election takes less."""
+UNCONFIRMED_AFTER_NS: Final = 5 * NS_PER_SECOND
+"""After how long without a successful read of the catalog a node reports its users as unconfirmed. An election takes less."""
 PAUSE_NS: Final = NS_PER_SECOND
 """The gap between two ticks that counts as a pause. A change of users waits longer than that for a silent node."""
 HOLD_TICKS_MAX: Final = 30
@@ -157,7 +157,7 @@ class AuthSync:
             message = "it refuses clients, because the catalog (shard 0) has not confirmed its users and roles"
             return {message: "auth_table_expired"}
         age_ns = self.unconfirmed_ns()
-        if age_ns < CUT_OFF_AFTER_NS:
+        if age_ns < UNCONFIRMED_AFTER_NS:
             return {}
         message = (
             f"it cannot reach the catalog (shard 0), and checks access by users and roles from {age_ns // NS_PER_SECOND} s "
@@ -178,12 +178,12 @@ class AuthSync:
     def _state(self) -> NodeAuthState:
         """Returns this node's report for `raftcache auth`. Raises: `Unavailable` if it belongs to no cluster."""
         authorizer = self._authorizer
-        cut_off = authorizer.state is TableState.CURRENT and self.unconfirmed_ns() >= CUT_OFF_AFTER_NS
+        is_old = authorizer.state is TableState.CURRENT and self.unconfirmed_ns() >= UNCONFIRMED_AFTER_NS
         return NodeAuthState(
             epoch=self._node.require_engine().metadata.epoch,
             enabled=authorizer.enabled,
             required=authorizer.always_enabled,
-            table="unconfirmed" if cut_off else authorizer.state.value,
+            table="unconfirmed" if is_old else authorizer.state.value,
             plain_peer_port=self._plain_peer_port,
         )
 

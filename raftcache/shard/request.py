@@ -100,8 +100,8 @@ class Request:
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
     namespaces_epoch: int = ANY_EPOCH
-    """The epoch of the list in which the operation's namespace was looked up. The router replaces the default by the
-    node's current epoch. So a write that may be submitted later than its lookup must set this.
+    """The epoch of the list in which the operation's namespace was looked up. The router gives a request without one
+    the node's current epoch. So a write that may be submitted later than its lookup must set this.
     """
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the span on the node that forwarded the request. Empty if there

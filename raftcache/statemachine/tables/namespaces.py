@@ -16,7 +16,7 @@ DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
 ANY_EPOCH: Final = UNLIMITED
-"""An epoch later than that of any list of namespaces, so that no rename refuses a request which has it."""
+"""Stands for no epoch. It is later than that of any list of namespaces, so no rename refuses a request which has it."""
 
 _AsciiName = Annotated[str, Meta(max_length=255, pattern=r"^[\x00-\x7f]*$")]
 

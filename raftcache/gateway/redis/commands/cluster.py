@@ -45,7 +45,7 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
     leader = topology.leaders.get(shard)
     if leader is not None and env.node.network.connected(leader.node):
         raise CommandError(f"MOVED {slot} {leader.host}:{leader.port}")
-    if topology.is_cut_off():
+    if topology.is_down():
         raise CommandError(_DOWN)
 
 
@@ -129,7 +129,7 @@ def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
     """
     epoch = client.env.gateway.routes.table().epoch
     assigned = sum([last - first + 1 for each in members for first, last in each.ranges()])
-    served = 0 if client.services.topology.is_cut_off() else assigned
+    served = 0 if client.services.topology.is_down() else assigned
     fields = {
         "state": "ok" if served == SLOT_COUNT else "fail",
         "slots_assigned": assigned,

@@ -31,8 +31,8 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 
 POLL_INTERVAL_MS: Final[int] = POLL_TOPOLOGY.timeout_ms
 """The interval between two polls of all nodes."""
-CUT_OFF_MS: Final = 3 * POLL_INTERVAL_MS
-"""How long polls must miss the majority before this node counts as cut off. One failed poll proves nothing, because
+DOWN_AFTER_MS: Final = 3 * POLL_INTERVAL_MS
+"""How long polls must miss the majority before the cluster counts as down. One failed poll proves nothing, because
 this node may have stalled.
 """
 SETTLE_MS: Final = 2 * POLL_INTERVAL_MS
@@ -161,12 +161,10 @@ class RedisTopology:
         self._address = address
         self._poll_periodically()
 
-    def is_cut_off(self) -> bool:
-        """Returns whether this node has been cut off from the majority for `CUT_OFF_MS`, so that clients should use
-        another node.
-        """
+    def is_down(self) -> bool:
+        """Returns whether the topology has been partial for `DOWN_AFTER_MS`, so that clients get CLUSTERDOWN."""
         since_ns = self._minority_since_ns
-        return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
+        return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
 
     def is_outdated(self) -> bool:
         """Returns whether this node's table of slot owners has changed since it last finished polling all nodes for the

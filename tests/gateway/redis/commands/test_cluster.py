@@ -76,7 +76,7 @@ def test_no_client_is_redirected_to_a_leader_that_is_cut_off() -> None:
     servers.nodes.isolate(servers.nodes[1])
     assert b"OK" == wire.call("SET a 1")
     assert [[7001, 7002]] == [sorted(row) for row in ports(wire)]
-    servers.until(servers.by_node[servers.nodes[1]].services.topology.is_cut_off)
+    servers.until(servers.by_node[servers.nodes[1]].services.topology.is_down)
     assert ["CLUSTERDOWN The cluster is down"] * 2 == old.pipeline("CLUSTER SLOTS", "GET a")
 
 
