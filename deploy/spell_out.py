@@ -7,6 +7,8 @@ about ten objects per request that way cost a get a quarter of its time.
 
 A class is changed only if that cannot change its behaviour: it is not frozen, has no base with fields, has no
 `__init__` or `__post_init__`, and its fields have no options but a default or a factory.
+
+The fields of dataclasses get their types back, as source text. mypyc erases them, and `DataclassFormat` needs them.
 """
 
 import ast
@@ -14,12 +16,19 @@ import tomllib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+_RESTORE_TYPES = """
+def _restore_field_types(kind: object, annotations: str) -> None:
+    for annotation in annotations.splitlines():
+        name, _, declared = annotation.partition(": ")
+        getattr(kind, "__dataclass_fields__")[name].type = declared
+"""
+
 
 def spell_out_files(paths: Sequence[Path]) -> None:
-    """Rewrites the files in place, with `Final` constants and explicit dataclass constructors."""
+    """Rewrites the files in place, with `Final` constants, explicit dataclass constructors and field types."""
     fieldless = fieldless_classes(paths)
     for path in paths:
-        path.write_text(spell_out(with_final_constants(path.read_text()), fieldless))
+        path.write_text(with_field_types(spell_out(with_final_constants(path.read_text()), fieldless)))
 
 
 def compiled_files(tree: Path) -> Iterator[Path]:
@@ -65,6 +74,16 @@ def with_final_constants(source: str) -> str:
                 lines[at] = lines[at].replace(name, f'{name}: "Final"', 1)
     # At the end, so that line numbers stay true.
     return "".join([*lines, "from typing import Final\n"])
+
+
+def with_field_types(source: str) -> str:
+    """Returns a module's source with statements at its end that set the `type` of each dataclass field."""
+    calls = []
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.ClassDef) and any("dataclass" in ast.unparse(each) for each in node.decorator_list):
+            lines = "\n".join(f"{ast.unparse(each.target)}: {ast.unparse(each.annotation)}" for each in _fields(node))
+            calls.append(f"_restore_field_types({node.name}, {lines!r})\n")
+    return "".join([source, _RESTORE_TYPES, *calls]) if calls else source
 
 
 def spell_out(source: str, fieldless: frozenset[str] = frozenset()) -> str:

@@ -29,6 +29,7 @@ The modules that all layers may use:
 - `errors`: the error classes.
 - `ids`: the types of ids and log positions.
 - `formats`: private formats, declared as types. The client must not use it.
+- `dataclass_format`: such a format for the dataclasses of compiled modules.
 - `clock`: the clocks.
 - `time_budget`: limits on the time that one event-loop iteration takes.
 - `fair_queue`: a queue in which groups, such as remote hosts, take turns.

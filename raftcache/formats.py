@@ -42,6 +42,10 @@ Unsigned = Annotated[IdT, Meta(ge=0)]
 Unsigned32 = Annotated[IdT, Meta(ge=0, lt=1 << 32)]
 """An id with the range of `U32`, such as `Unsigned32[ShardId]`."""
 
+LOCAL = "local"
+Local = Annotated[T, LOCAL]
+"""A field that `DataclassFormat` leaves out, such as `Local[bytes]`."""
+
 
 class Packed(Struct, array_like=True, forbid_unknown_fields=True):
     """A class that is encoded as the array of its fields, without their names. So their order is part of the format."""

@@ -19,7 +19,7 @@ from raftcache.gateway.routes import SlotRange
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, is_pinned, pinned_slot
-from raftcache.statemachine.operations import Operation, PickKey, Scan, ScanResult
+from raftcache.statemachine.operations import Operation, PickKey, PickKeyResult, Scan, ScanResult
 
 T = TypeVar("T")
 
@@ -292,24 +292,25 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds[byt
     Each shard answers `pick` with a candidate key and its number of keys. One shard is drawn, weighted by that number.
     """
     replies = yield [(each, pick) for each in shards]
-    picks = {shard: page_of(reply) for shard, reply in zip(shards, replies, strict=True) if page_of(reply).count}
+    results = [result_as(PickKeyResult, reply) for reply in replies]
+    picks = {shard: result for shard, result in zip(shards, results, strict=True) if result.weight}
     while picks:
-        shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
+        shard = random.choices(list(picks), [each.weight for each in picks.values()])[0]
         # If the picked key has expired, take the next live one, and wrap around after the last.
-        for start_key in (picks.pop(shard).next_key, b""):
+        for start_key in (picks.pop(shard).stored_key, b""):
             more = True
             while more:
                 scan = Scan(pick.lo, pick.hi, limit=1, keys_only=True, namespace=pick.namespace, start=start_key)
                 replies = yield [(shard, scan)]
-                page = page_of(replies[0])
+                page = result_as(ScanResult, replies[0])
                 if page.entries:
                     return page.entries[0].key
                 more, start_key = page.more, page.next_key
     return b""
 
 
-def page_of(reply: Reply) -> ScanResult:
-    """Returns the `ScanResult` of a reply to a range read. The reply must not be a failure."""
-    result = reply.result
-    assert isinstance(result, ScanResult), f"a range read returned {result}"
+def result_as(kind: type[T], reply: Reply) -> T:
+    """Returns the result of a successful `reply`, which must be of the class `kind`."""
+    result: object = reply.result
+    assert isinstance(result, kind), f"expected a {kind.__name__}, and got {result}"
     return result

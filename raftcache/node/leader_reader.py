@@ -16,7 +16,16 @@ from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
-from raftcache.statemachine.operations import Failure, Get, GetResult, KeyEntry, ListKeys, Scan, ScanResult
+from raftcache.statemachine.operations import (
+    Failure,
+    Get,
+    GetResult,
+    KeyEntry,
+    ListKeys,
+    ListKeysResult,
+    Scan,
+    ScanResult,
+)
 from raftcache.storage.state.engine import StateLost
 
 
@@ -147,7 +156,9 @@ class LeaderReader:
 
         return ReadOnlyPages(read)
 
-    def list_keys(self, operation: Scan | ListKeys, *, hide_due: bool = False) -> tuple[ScanResult, int]:
+    def list_keys(
+        self, operation: Scan | ListKeys, *, hide_due: bool = False
+    ) -> tuple[ScanResult | ListKeysResult, int]:
         """Returns one page of keys, and the work that this took in bytes (see `KeyTable.work_bytes`). It includes keys
         that are due to expire, as long as no applied log entry has reached their expiry time. With `hide_due` it
         leaves them out, and no reply that must be linearizable may depend on the page.
@@ -162,7 +173,7 @@ class LeaderReader:
             raise self._stop_replica(error) from error
         if isinstance(result, Failure):
             raise error_from_reason(result.reason, result.message, definite=True)
-        assert isinstance(result, ScanResult), f"a scan returned {type(result).__name__}"
+        assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
         if self._has_moved():
             self.is_snapshot = False
         return result, machine.table.work_bytes - before

@@ -29,7 +29,7 @@ from raftcache.shard.rpc.messages import ADOPT_NAMESPACES, AdoptingShards, Suspe
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
-from raftcache.statemachine.operations import SetNamespaces, WriteResult
+from raftcache.statemachine.operations import InternalResult, SetNamespaces
 from raftcache.statemachine.tables.leases import locked_for_ms
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 
@@ -126,7 +126,7 @@ class NamespaceSync:
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
         """Goes on with the remaining leaders when the last proposal has been applied. Errors wait for the next tick."""
         self._proposing.discard(replica)
-        if isinstance(outcome, WriteResult) and not self._proposing:
+        if isinstance(outcome, InternalResult) and not self._proposing:
             self._update_leaders([])
 
     def on_request(self, sender: NodeId, epoch: int, respond: Callable[[AdoptingShards | None], None]) -> None:

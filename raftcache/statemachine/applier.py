@@ -8,7 +8,7 @@ from raftcache.errors import (
     SessionWindow,
     Unavailable,
 )
-from raftcache.ids import Index, Revision, ShardId, Slot
+from raftcache.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import PutRun
 from raftcache.statemachine.executor import OperationExecutor
 from raftcache.statemachine.model.limits import (
@@ -19,15 +19,16 @@ from raftcache.statemachine.model.slots import slots_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
     Command,
+    CommitResult,
     DeleteKeys,
+    DeleteKeysResult,
     Failure,
-    KeyEntry,
+    InternalResult,
     Operation,
     OptimisticCommit,
     PutMany,
     PutManyResult,
     Result,
-    WriteResult,
     value_bytes,
 )
 from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
@@ -95,7 +96,7 @@ class EntryApplier:
                 results.append(self._executor.execute(command, index, position, self.namespaces_epoch))
             if keys.pending_work is not None:
                 yield from self._finish_command(keys.pending_work)
-                if type(result := results[-1]) is WriteResult:
+                if type(result := results[-1]) is InternalResult:
                     result.revision = keys.revision  # Each lease that expires takes a revision.
             position += 1
 
@@ -141,10 +142,10 @@ class EntryApplier:
             if commit.replies[at][0].sequence < session.first_unacked:
                 return _STAMP_NOT_NEW
         result = self._executor.execute(command, index, position, self.namespaces_epoch)
-        if type(result) is WriteResult and result.succeeded:
+        if type(result) is CommitResult and result.succeeded:
             for at, session in enumerate(sessions):
                 stamp, reply = commit.replies[at]
-                cached = WriteResult(result.revision, True, KeyEntry(b"", reply, 0, Revision(0), Revision(0)))
+                cached = CommitResult(result.revision, True, reply)
                 self._sessions.cache_reply(session, stamp.sequence, cached)
         elif alone and type(result) is Failure and self._is_final(result):
             self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
@@ -217,7 +218,7 @@ class EntryApplier:
         self.mid_command = False
         if has_paused:
             self.pause_at = 0  # The reads that have waited get their turn before the next command.
-        results.append(WriteResult(table.revision, True, KeyEntry(b"", bytes(existed), 0, Revision(0), Revision(0))))
+        results.append(DeleteKeysResult(table.revision, bytes(existed)))
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
         """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`."""

@@ -25,11 +25,13 @@ from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
     CheckUnchanged,
     CloseSession,
+    CloseSessionResult,
     Command,
     DeleteMany,
     Failure,
     Get,
     GetResult,
+    InternalResult,
     KeyOperation,
     KeyspaceRead,
     LeaseOperation,
@@ -107,7 +109,7 @@ class OperationExecutor:
             case MaintenanceOperation():
                 if operation.term == self.term:
                     operation.execute(keys)
-                return WriteResult(keys.revision, operation.term == self.term)
+                return InternalResult(keys.revision, operation.term == self.term)
             case OpenSession():
                 keys.work_bytes += self._sessions.opening_work_bytes()
                 session = self._sessions.open(
@@ -116,13 +118,13 @@ class OperationExecutor:
                 return SessionResult(keys.revision, session)
             case CloseSession():
                 closed = self._sessions.close(operation.session, operation.requester.user)
-                return WriteResult(keys.revision, deleted=closed)
+                return CloseSessionResult(keys.revision, closed)
             case SetNamespaces():
-                return WriteResult(keys.revision, operation.execute(keys.namespaces))
+                return InternalResult(keys.revision, operation.execute(keys.namespaces))
             case SetCachedSlots():
                 self._ownership.cached_slots = operation.bitmap
                 self._ownership.delegation_ms = operation.delegation_ms if operation.bitmap else 0
-                return WriteResult(keys.revision)
+                return InternalResult(keys.revision)
             case SplitOperation():
                 return self._execute_split(operation, index, position)
             case _:

@@ -17,7 +17,6 @@ from raftcache.statemachine.operations import (
     Failure,
     Operation,
     Put,
-    RevokeLease,
     SessionStamp,
     Touch,
     Transaction,
@@ -75,7 +74,7 @@ def retry_refusal(operation: Operation, digest: bytes) -> Failure | None:
     that can have such a reply matches.
     """
     if not digest:
-        return None if isinstance(operation, (Put, Delete, CompareAndSwap, Touch, RevokeLease)) else _STAMP_REUSED
+        return None if isinstance(operation, (Put, Delete, CompareAndSwap, Touch)) else _STAMP_REUSED
     own = digest_of_operation(operation)
     if own[:_HASH_BYTES] != digest[:_HASH_BYTES]:
         return _STAMP_REUSED

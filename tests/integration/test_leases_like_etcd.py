@@ -45,7 +45,7 @@ def test_leases_behave_as_in_etcd(tmp_path: Path) -> None:
                     reason_of(shard.ask(KeepAlive(lease)))
                 )
             else:
-                assert ("code" not in etcd("lease/revoke", ID=lease)) == shard.ask(RevokeLease(lease)).deleted
+                assert ("code" not in etcd("lease/revoke", ID=lease)) == shard.ask(RevokeLease(lease)).found
             listed = etcd("lease/timetolive", ID=lease, keys=True).get("keys", [])
             assert sorted(map(b64decode, listed)) == shard.ask(GetLease(lease)).keys
             stored = etcd("kv/range", key=b"\0", range_end=b"\0").get("kvs", [])

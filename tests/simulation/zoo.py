@@ -113,6 +113,7 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.operations import (
     CloseShard,
+    CommitResult,
     Evict,
     ImportRecords,
     KeyEntry,
@@ -125,7 +126,6 @@ from raftcache.statemachine.operations import (
     SetNamespaces,
     Touch,
     Transaction,
-    WriteResult,
 )
 from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables import leases, sessions, write_set
@@ -1162,7 +1162,7 @@ def move_in_two_commits(patch: Patches) -> None:
 
     def on_reply(self: LeaderExecutor, batch: CallBatch, reply: Reply) -> bool:
         second, result = second_halves.pop(batch, None), reply.result
-        if second is None or not isinstance(result, WriteResult) or not result.succeeded or result.previous:
+        if second is None or not isinstance(result, CommitResult) or not result.succeeded or result.cached_reply:
             return original_on_reply(self, batch, reply)
         original_request(self, batch, second)
         return False

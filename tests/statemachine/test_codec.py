@@ -22,8 +22,8 @@ from raftcache.statemachine.codec import (
     put_run_of,
     time_of_day_of,
 )
-from raftcache.statemachine.model import result_codec
 from raftcache.statemachine.model.limits import INTEGER_MAX
+from raftcache.statemachine.model.results import TEXT_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     Command,
@@ -194,12 +194,9 @@ def test_newer_versions_are_refused_with_both_versions() -> None:
     """What a newer release wrote is UnsupportedVersion, which says what was found and what is known."""
     batch = bytes([5]) + encode_batch([], proposed_ms=0)[1:]
     operation = bytes([3]) + encode_operation(Put(b"k", b""))[1:]
-    result = bytes([4]) + encode_result(Failure("X", ""))[1:]
     for decode, data, found in (
         (decode_batch, batch, 5),
         (decode_operation, operation, 3),
-        (decode_result, result, 4),
-        (decode_outcome, result, 4),
     ):
         with pytest.raises(
             UnsupportedVersion,
@@ -219,7 +216,7 @@ def test_what_fits_no_field_cannot_be_encoded(operation: Put | Increment) -> Non
 
 def test_a_result_that_fits_no_field_cannot_be_encoded() -> None:
     """A result with a number that does not fit its field raises `ValueError` instead of being truncated."""
-    with pytest.raises(ValueError, match="a IncrementResult cannot be encoded"):
+    with pytest.raises(ValueError, match="IncrementResult cannot be encoded"):
         encode_result(IncrementResult(Revision(1), 2**63))
 
 
@@ -239,7 +236,6 @@ def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
         "00000001" "0000000000000002" "0000000000000003" "00000008" "02" "6b"
     )  # fmt: skip
     assert expected == encode_batch(commands, proposed_ms=5, time_of_day=(6, 7), namespaces_epoch=8).hex()
-    assert "01010100000000000000ff" == encode_result(WriteResult(255)).hex()  # type: ignore[arg-type]
 
 
 def error_classes() -> list[type[RaftCacheError]]:
@@ -281,16 +277,9 @@ def test_an_error_is_no_result() -> None:
         decode_result(encode_outcome(NotLeader("elsewhere")))
 
 
-@pytest.mark.parametrize("at", [2, 3], ids=["flags", "number"])
-def test_an_error_with_what_no_release_wrote_is_refused(at: int) -> None:
-    """An encoded error with an unknown flag or an unexpected number is refused as malformed."""
-    data = bytearray(encode_outcome(NotLeader("elsewhere")))
-    data[at] |= 0x80
-    with pytest.raises(MalformedBytes, match="error with flags"):
-        decode_outcome(bytes(data))
-
-
 def test_long_messages_are_cut_between_characters() -> None:
     """A message of any length travels, cut, and as valid text."""
     decoded = decode_result(encode_result(Failure("X", "é" * 70_000)))
-    assert Failure("X", "é" * (result_codec.TEXT_BYTES_MAX // 2)) == decoded
+    assert "é" * (TEXT_BYTES_MAX // 2) == decoded.message
+    error = decode_outcome(encode_outcome(NotLeader("x" + "é" * 70_000, metadata={"name": "\udc80"})))
+    assert ("x" + "é" * (TEXT_BYTES_MAX // 2 - 1), {"name": "\\udc80"}) == (error.message, error.metadata)

@@ -51,6 +51,7 @@ PROJECT = (
     "raftcache.feature_level",
     "raftcache.formats",
     "msgspec.Meta",
+    "raftcache.dataclass_format",
 )
 
 

@@ -12,6 +12,7 @@ from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.expiry import EXTEND_RECORDS
 from raftcache.statemachine.operations import (
     Append,
+    AppendResult,
     Command,
     CompareAndSwap,
     Delete,
@@ -144,7 +145,7 @@ class Expiring(RuleBasedStateMachine):
     def append(self, key: bytes, ttl: Ttl) -> None:
         append, value = Append(key, b"1", **self.sent(ttl)), (self.value(key) or b"") + b"1"
         append.check(LimitsSection(value_bytes_max=2))
-        assert (len(value) <= 2) == isinstance(self.do(append), IncrementResult)
+        assert (len(value) <= 2) == isinstance(self.do(append), AppendResult)
         if len(value) <= 2:
             self.write(key, value, (0, TtlKind.KEEP) if key in self.model else ttl)
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.operations import (
     CloseSession,
+    CloseSessionResult,
     CompareAndSwap,
     Comparison,
     Condition,
@@ -95,7 +96,7 @@ class Twin:
                 return SessionResult(self.revision, self.opened << 16 | 7)  # type: ignore[arg-type]
             if isinstance(operation, CloseSession):
                 found = self.sessions.pop(operation.session, None) is not None
-                return WriteResult(self.revision, deleted=found)  # type: ignore[arg-type]
+                return CloseSessionResult(self.revision, found)  # type: ignore[arg-type]
             result: Result
             if isinstance(operation, PutMany):
                 for key, value in zip(operation.keys, operation.values, strict=True):

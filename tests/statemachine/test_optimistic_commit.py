@@ -7,12 +7,13 @@ from raftcache.statemachine.model.layout import SYSTEM_NAMESPACE
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     CheckUnchanged,
+    CheckUnchangedResult,
+    CommitResult,
     OptimisticCommit,
     Put,
     Result,
     SessionStamp,
     Touch,
-    WriteResult,
 )
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from tests.framework.statemachine.shard import Shard
@@ -29,9 +30,9 @@ def commit(value: bytes, *stamps: SessionStamp, seen: bytes | None = None, names
 
 def cached_reply(result: Result) -> bytes | None:
     """Returns the reply of an earlier attempt that a successful commit has got, or None if it was applied itself."""
-    assert isinstance(result, WriteResult), result
+    assert isinstance(result, CommitResult), result
     assert result.succeeded
-    return None if result.previous is None else result.previous.value
+    return result.cached_reply
 
 
 def test_each_transaction_of_a_batch_gets_its_own_reply_when_it_is_retried() -> None:
@@ -71,7 +72,7 @@ def test_a_conflict_leaves_all_numbers_free() -> None:
     session = shard.open()
     stamps = [SessionStamp(session, 1, 1), SessionStamp(session, 2, 1)]
     shard.one(Put(KEY, b"a"))
-    assert WriteResult(shard.machine.revision, False) == shard.one(commit(b"b", *stamps, seen=version_tag_of(None)))
+    assert CommitResult(shard.machine.revision, False) == shard.one(commit(b"b", *stamps, seen=version_tag_of(None)))
     assert cached_reply(shard.one(commit(b"c", *stamps, seen=version_tag_of(shard.get(KEY))))) is None
 
 
@@ -105,6 +106,6 @@ def test_a_comparison_notices_a_write_and_a_new_ttl() -> None:
     shard = Shard()
     for change in (Put(KEY, b"a"), Put(KEY, b"a"), Touch(KEY, 1000)):
         check = CheckUnchanged([(KEY, version_tag_of(shard.get(KEY)))])
-        assert WriteResult(shard.machine.revision, True) == shard.machine.read(check, slot_of(KEY))
+        assert CheckUnchangedResult(shard.machine.revision, True) == shard.machine.read(check, slot_of(KEY))
         shard.one(change)
-        assert WriteResult(shard.machine.revision, False) == shard.machine.read(check, slot_of(KEY))
+        assert CheckUnchangedResult(shard.machine.revision, False) == shard.machine.read(check, slot_of(KEY))

@@ -131,7 +131,7 @@ def test_lease_keeps_its_keys_and_its_remaining_time() -> None:
     found = lower.ask(GetLease(leases[0]))
     assert (40, [LOW + b"k"]) == (found.left_ms, found.keys)
     assert lower.ask(GrantLease(LOW, 100)).lease not in leases
-    assert lower.ask(RevokeLease(leases[0])).deleted
+    assert lower.ask(RevokeLease(leases[0])).found
     assert lower.get(LOW + b"k") is None
     upper.ask(KeepAlive(leases[1]))
     upper.pass_time(99)

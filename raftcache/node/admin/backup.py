@@ -50,11 +50,10 @@ from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, fi
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import (
     CountKeys,
-    IncrementResult,
+    InternalResult,
+    KeyCountResult,
     Operation,
     Scan,
-    TransactionResult,
-    WriteResult,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 
@@ -266,7 +265,7 @@ class BackupAdmin:
             operation = Restore(revision, by_shard[shard], number)
             operation.check(self._node.env.settings.limits, internal=True)
             result = (await self._submit(shard, operation)).result
-            if not (isinstance(result, WriteResult) and result.succeeded):
+            if not (isinstance(result, InternalResult) and result.succeeded):
                 raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")
 
     async def finish_restore(self, backup: int) -> None:
@@ -294,10 +293,9 @@ class BackupAdmin:
         for number, what in (contents | {LEASES: "leases or locks"}).items():
             for shard in self._shards():
                 counts = (await self._submit(shard, CountKeys(number))).result
-                if not isinstance(counts, TransactionResult):
+                if not isinstance(counts, KeyCountResult):
                     raise Unavailable(f"shard {shard} does not know all namespaces yet; try again")
-                keys = counts.results[0]
-                if not isinstance(keys, IncrementResult) or keys.value:
+                if counts.keys:
                     raise PreconditionFailed(
                         f"this cluster holds {what}; nothing was changed. {_NEW_CLUSTER_ADVICE}. "
                         "If this cluster is new and clients came too early, stop them and delete what they wrote"

@@ -31,7 +31,16 @@ from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
 from raftcache.shard.request import Consistency, Request, response_full_error
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.ttl import needs_renewal
-from raftcache.statemachine.operations import Failure, Get, GetResult, Result, ScanResult, result_bytes
+from raftcache.statemachine.operations import (
+    Failure,
+    Get,
+    GetResult,
+    ListKeysResult,
+    PickKeyResult,
+    Result,
+    ScanResult,
+    result_bytes,
+)
 from raftcache.time_budget import WorkBudget
 
 READ_BYTES_PER_TURN: Final = 4 << 20
@@ -329,7 +338,7 @@ class PendingReads:
         """
         if self._staleness.caught_up_ns is not None:
             return False
-        if isinstance(result, ScanResult):
+        if isinstance(result, (ScanResult, ListKeysResult, PickKeyResult)):
             return self._raft.applied < self._committed_at_start
         return isinstance(result, GetResult) and result.entry is None
 

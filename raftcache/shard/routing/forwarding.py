@@ -20,7 +20,16 @@ from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget,
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
-from raftcache.statemachine.operations import GetResult, Result, ScanResult, SessionStamp, result_bytes, value_bytes
+from raftcache.statemachine.operations import (
+    GetResult,
+    ListKeysResult,
+    PickKeyResult,
+    Result,
+    ScanResult,
+    SessionStamp,
+    result_bytes,
+    value_bytes,
+)
 from raftcache.telemetry.tracing import Span
 
 FORMAT = 1
@@ -139,7 +148,11 @@ def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> b
     size = sum(map(len, bodies))
     if size > bytes_max:
         again = encode_outcome(response_full_error())
-        reads = [at for at, reply in enumerate(ordered) if isinstance(reply.result, (GetResult, ScanResult))]
+        reads = [
+            at
+            for at, reply in enumerate(ordered)
+            if isinstance(reply.result, (GetResult, ScanResult, ListKeysResult, PickKeyResult))
+        ]
         for at in reversed(reads[1:]):
             if size <= bytes_max:
                 break

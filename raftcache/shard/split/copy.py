@@ -37,7 +37,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CloseShard, ImportRecords, Operation, Result, WriteResult
+from raftcache.statemachine.operations import CloseShard, ImportRecords, InternalResult, Operation, Result
 from raftcache.statemachine.split import CopyBatch
 
 LAST_STEP_BATCHES: Final = 2
@@ -342,7 +342,7 @@ class ShardCopy:
         elif isinstance(outcome, RaftCacheError):
             self._last_error = outcome.message
             self._to_resend.append(child)
-        elif isinstance(outcome, WriteResult) and outcome.succeeded:
+        elif isinstance(outcome, InternalResult) and outcome.succeeded:
             del self._unconfirmed[child]
             if not self._unconfirmed:
                 self._last_batch_ns = self._clock.monotonic_ns() - self._progress_ns

@@ -1,17 +1,24 @@
 """The results of operations: plain data that gateways, nodes and the state machine share.
 
 The `revision` of a result is the shard's revision after the command. All results of a transaction have the same one.
+
+The fields of a class are its format (`result_codec.py`). A new class goes at the end of the union `Result`.
 """
 
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from itertools import pairwise
 from typing import Final, assert_never
 
+from raftcache.formats import I64, U32, Local
 from raftcache.ids import Revision
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 
 RESULT_OVERHEAD_BYTES: Final = 200
 """The approximate memory of the Python objects of one result, or of one entry in it."""
+
+TEXT_BYTES_MAX: Final = 8192
+"""The most bytes of one error message or metadata value in a response. Longer texts are truncated."""
 
 
 class ValueType(IntEnum):
@@ -53,7 +60,7 @@ class KeyEntry:
     ttl_ms: int = 0
     """The milliseconds that were left until the expiry when the key was read. This field is not stored."""
     value_type: ValueType = ValueType.STRING
-    root: bytes = b""
+    root: Local[bytes] = b""
     """The encoded root of the collection that the key holds, or empty for a plain value. It is left out of the results
     that are sent to other nodes or cached in sessions.
     """
@@ -73,6 +80,19 @@ class Failure:
     reason: str
     message: str
 
+    def __post_init__(self) -> None:
+        self.message = truncate_text(self.message)
+
+
+@dataclass(slots=True)
+class SentError:
+    """A `RaftCacheError` on its way to another node, in place of a result."""
+
+    reason: str
+    message: str
+    definite: bool
+    metadata: dict[str, str]
+
 
 @dataclass(slots=True)
 class GetResult:
@@ -84,7 +104,7 @@ class GetResult:
 
 @dataclass(slots=True)
 class WriteResult:
-    """The result of a write such as a put, a delete or a compare-and-swap.
+    """The result of a put, a delete, a compare-and-swap or a touch.
 
     If a condition failed, `succeeded` is false and `current` is the key's entry. `previous` is the replaced entry, if
     the write asked for it. `deleted` says whether a delete found its key.
@@ -102,20 +122,45 @@ class PutManyResult:
     """The result of a batch of puts. The successful puts have consecutive revisions that end at `revision`."""
 
     revision: Revision
-    count: int
+    count: U32
     """The number of puts in the batch, including refused ones."""
     refused: tuple[int, ...] = ()
     """The ascending positions in the batch of the puts that were refused."""
     failure: Failure | None = None
     """Why the refused puts failed, or None if the shard does not own the slot of one of them."""
 
+    def check_fields(self) -> None:
+        """Raises `ValueError` unless the refused positions ascend and lie within the batch."""
+        if self.refused and any(lo >= hi for lo, hi in pairwise([*self.refused, self.count])):
+            raise ValueError(f"it refuses the positions {self.refused[:20]} of {self.count} puts")
+
 
 @dataclass(slots=True)
 class IncrementResult:
-    """A result that is one number: the value after an increment, the length after an append, or a count of keys."""
+    """The result of an increment. `value` is the new number."""
 
     revision: Revision
-    value: int
+    value: I64
+
+
+@dataclass(slots=True)
+class OutOfBoundsResult:
+    """The result of an increment that would have passed its minimum or maximum. `current` is the unchanged entry."""
+
+    revision: Revision
+    current: KeyEntry | None
+
+
+@dataclass(slots=True)
+class AppendResult:
+    """The result of an append. `length` is the new length of the value, in bytes."""
+
+    revision: Revision
+    length: int
+
+
+KeyResult = GetResult | WriteResult | IncrementResult | OutOfBoundsResult | AppendResult
+"""The result of an operation on one key."""
 
 
 @dataclass(slots=True)
@@ -133,6 +178,56 @@ class ScanResult:
 
 
 @dataclass(slots=True)
+class ListKeysResult:
+    """One page of keys in the order of their scan cursors, without values."""
+
+    revision: Revision
+    entries: list[KeyEntry]
+    next_cursor: int
+    """The start of the next page. It is `ListKeys.hi` after the last, and `ListKeys.lo` while the index is built."""
+
+
+@dataclass(slots=True)
+class PickKeyResult:
+    """A random key of a range. It may have expired, so the caller only passes `stored_key` as `Scan.start`."""
+
+    revision: Revision
+    stored_key: bytes
+    weight: int
+    """The number of the namespace's keys in the shard, or 0 if none of them is in the range."""
+
+
+@dataclass(slots=True)
+class KeyCountResult:
+    """What a shard stores of one namespace, and how many of its keys it has expired and evicted so far."""
+
+    revision: Revision
+    keys: int
+    expiring: int
+    """The number of keys that have a TTL."""
+    record_bytes: int
+    expirations: int
+    evictions: int
+
+
+@dataclass(slots=True)
+class DeleteManyResult:
+    """The result of one step of a range delete. `count` is the number of deleted keys."""
+
+    revision: Revision
+    count: int
+
+
+@dataclass(slots=True)
+class DeleteKeysResult:
+    """The result of deleting a list of keys atomically."""
+
+    revision: Revision
+    existed: bytes
+    """One byte for each key, which is 1 if the key was deleted and 0 if it was absent."""
+
+
+@dataclass(slots=True)
 class TransactionResult:
     """The result of a transaction.
 
@@ -141,7 +236,25 @@ class TransactionResult:
 
     revision: Revision
     succeeded: bool
-    results: "list[Result]" = field(default_factory=list)
+    results: list[KeyResult] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class CommitResult:
+    """The result of an optimistic commit, which has not `succeeded` after a conflict."""
+
+    revision: Revision
+    succeeded: bool = True
+    cached_reply: bytes | None = None
+    """For a retry, the reply of the attempt that succeeded."""
+
+
+@dataclass(slots=True)
+class CheckUnchangedResult:
+    """The result of comparing version tags, which has `succeeded` if no key has changed."""
+
+    revision: Revision
+    succeeded: bool
 
 
 @dataclass(slots=True)
@@ -156,10 +269,23 @@ class LeaseResult:
     granted_ms: int
     left_ms: int
     keys: list[bytes]
-    namespaces: list[int] = field(default_factory=list)
+    namespaces: list[U32] = field(default_factory=list)
     """For each key that is attached to the lease, the id of its namespace, in the same order as `keys`."""
     terms: bytes = b""
     """The encoded `LeaseTerms`, by which the client's node decides what the client may do with the lease."""
+
+    def check_fields(self) -> None:
+        """Raises `ValueError` unless each key has a namespace."""
+        if len(self.keys) != len(self.namespaces):
+            raise ValueError(f"it has {len(self.keys)} keys and {len(self.namespaces)} namespaces")
+
+
+@dataclass(slots=True)
+class RevokeLeaseResult:
+    """The result of revoking a lease. `found` says whether it was alive."""
+
+    revision: Revision
+    found: bool
 
 
 @dataclass(slots=True)
@@ -185,18 +311,52 @@ class SessionResult:
     session: int
 
 
+@dataclass(slots=True)
+class CloseSessionResult:
+    """The result of closing a client session. `found` says whether the requester had it."""
+
+    revision: Revision
+    found: bool
+
+
+@dataclass(slots=True)
+class InternalResult:
+    """The result of a command that the cluster proposes itself. Each says when it has not `succeeded`."""
+
+    revision: Revision
+    succeeded: bool = True
+
+
 Result = (
     GetResult
     | WriteResult
     | PutManyResult
+    | Failure
+    | CommitResult
+    | CheckUnchangedResult
     | IncrementResult
-    | ScanResult
+    | OutOfBoundsResult
+    | AppendResult
     | TransactionResult
+    | ScanResult
+    | ListKeysResult
+    | PickKeyResult
+    | KeyCountResult
+    | DeleteManyResult
+    | DeleteKeysResult
     | LeaseResult
+    | RevokeLeaseResult
     | LockResult
     | SessionResult
-    | Failure
+    | CloseSessionResult
+    | InternalResult
 )
+"""The result of any operation. The position of a class in this union is its tag in the format."""
+
+
+def truncate_text(text: str) -> str:
+    """Returns `text` as valid Unicode of at most `TEXT_BYTES_MAX` bytes."""
+    return text.encode("utf-8", "backslashreplace")[:TEXT_BYTES_MAX].decode("utf-8", "ignore")
 
 
 def entry_bytes(entry: KeyEntry) -> int:
@@ -214,7 +374,13 @@ def value_bytes(result: Result) -> int:
             return 0 if result.entry is None else entry_bytes(result.entry)
         case WriteResult():
             return sum(entry_bytes(entry) for entry in (result.previous, result.current) if entry is not None)
-        case ScanResult():
+        case CommitResult():
+            return len(result.cached_reply or b"")
+        case OutOfBoundsResult():
+            return 0 if result.current is None else entry_bytes(result.current)
+        case DeleteKeysResult():
+            return len(result.existed)
+        case ScanResult() | ListKeysResult():
             return sum(entry_bytes(entry) for entry in result.entries)
         case LeaseResult():
             return sum(map(len, result.keys)) + len(result.terms)
@@ -222,7 +388,20 @@ def value_bytes(result: Result) -> int:
             return len(result.value)
         case TransactionResult():
             return sum(map(value_bytes, result.results))
-        case PutManyResult() | IncrementResult() | SessionResult() | Failure():
+        case (
+            PutManyResult()
+            | IncrementResult()
+            | CheckUnchangedResult()
+            | AppendResult()
+            | PickKeyResult()
+            | KeyCountResult()
+            | DeleteManyResult()
+            | RevokeLeaseResult()
+            | SessionResult()
+            | CloseSessionResult()
+            | InternalResult()
+            | Failure()
+        ):
             return 0
         case _:
             assert_never(result)
@@ -230,7 +409,7 @@ def value_bytes(result: Result) -> int:
 
 def result_bytes(result: Result) -> int:
     """Returns the approximate memory that `result` takes, in bytes."""
-    if isinstance(result, ScanResult):
+    if isinstance(result, (ScanResult, ListKeysResult)):
         return RESULT_OVERHEAD_BYTES + sum(
             RESULT_OVERHEAD_BYTES + len(entry.key) + len(entry.value) for entry in result.entries
         )

@@ -25,7 +25,7 @@ from raftcache.statemachine.model.lease_records import (
 from raftcache.statemachine.model.limits import check_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Requester
-from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
+from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, RevokeLeaseResult
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations.fields import (
@@ -192,14 +192,14 @@ class RevokeLease(_LeaseIdOperation):
     """An operation that ends a lease, deletes its keys and gives up any lock that it holds or waits for, all at one
     revision.
 
-    Result: a `WriteResult`, whose `deleted` says whether the lease was alive.
+    Result: a `RevokeLeaseResult`.
     """
 
     lease: int
     requester: Requester = ANONYMOUS
 
     def execute(self, table: KeyTable) -> Result:
-        """Ends the lease if it is alive, and returns a `WriteResult` whose `deleted` says whether it was.
+        """Ends the lease if it is alive.
 
         The removal of the lease and its keys is left in `table.pending_work`, which the state machine runs next.
         """
@@ -207,7 +207,7 @@ class RevokeLease(_LeaseIdOperation):
         if lived:
             table.next_revision()
             table.pending_work = table.end_lease(self.lease, ChangeKind.DELETED)
-        return WriteResult(table.revision, deleted=lived)
+        return RevokeLeaseResult(table.revision, lived)
 
     @staticmethod
     def decode(reader: FieldReader) -> "RevokeLease":

@@ -17,7 +17,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import check_asked_key, check_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
-from raftcache.statemachine.model.results import GetResult, IncrementResult, WriteResult
+from raftcache.statemachine.model.results import KeyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
 from raftcache.statemachine.tables.sessions import SessionStamp
@@ -27,9 +27,6 @@ REQUEST_OVERHEAD_BYTES: Final = 256
 """The approximate memory of a request beyond its keys and values."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The approximate memory of each key in a list of keys, beyond its bytes."""
-
-KeyResult = GetResult | WriteResult | IncrementResult
-"""The result of an operation on one key."""
 
 
 @dataclass(slots=True)

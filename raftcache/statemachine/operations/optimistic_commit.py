@@ -20,7 +20,7 @@ from raftcache.formats import MalformedBytes
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_asked_key, check_namespace, limit_metadata
-from raftcache.statemachine.model.results import KeyEntry, WriteResult
+from raftcache.statemachine.model.results import CheckUnchangedResult, CommitResult, KeyEntry
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
 from raftcache.statemachine.operations.fields import (
@@ -77,8 +77,7 @@ class OptimisticCommit(Operation):
     cached one. A commit with several gets a `Failure`, and the sessions cache none of its failures: its transactions
     must be committed one by one.
 
-    Result: a `WriteResult`, which has not `succeeded` after a conflict. In a cached result, `previous.value` holds the
-    reply of the attempt that succeeded.
+    Result: a `CommitResult`.
     """
 
     slot: Slot
@@ -149,19 +148,19 @@ class OptimisticCommit(Operation):
         """Returns the number of transactions in the commit, and at least 1. Each counts as one write in statistics."""
         return max(1, len(self.replies))
 
-    def evaluate(self, state: WriteSet) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> CommitResult:
         """Buffers the changes in `state` if all keys that were read are unchanged, and returns whether that was so.
 
         Raises: `InvalidRequest`; then nothing takes effect.
         """
         if self.key_set and not state.key_set_tag().startswith(self.key_set):
-            return WriteResult(state.revision, False)
+            return CommitResult(state.revision, False)
         for key, tag in self.seen:
             if version_tag_of(state.get(key)) != tag:
-                return WriteResult(state.revision, False)
+                return CommitResult(state.revision, False)
         for change in self.changes:
             change.evaluate(state)
-        return WriteResult(state.revision)
+        return CommitResult(state.revision)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the slot, the prepared replies with their session stamps, the keys that were read with their version
@@ -234,7 +233,7 @@ class CheckUnchanged(Operation):
 
     Without keys it only waits until the replica's state is fresh enough for a linearizable read.
 
-    Result: a `WriteResult`, which has `succeeded` if no key has changed.
+    Result: a `CheckUnchangedResult`.
     """
 
     seen: list[tuple[bytes, bytes]]
@@ -266,7 +265,7 @@ class CheckUnchanged(Operation):
         """Returns the approximate memory of this request in bytes: its keys with their tags, and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen) + len(self.next_key)
 
-    def read(self, keys: KeyTable) -> WriteResult:
+    def read(self, keys: KeyTable) -> CheckUnchangedResult:
         """Compares the version tags with those of the shard's `keys`, and returns whether all are equal.
 
         Raises: `Corruption`, `UnsupportedVersion`.
@@ -274,7 +273,7 @@ class CheckUnchanged(Operation):
         unchanged = all(version_tag_of(keys.get(key, self.namespace)) == tag for key, tag in self.seen)
         if self.key_set and not keys.namespaces.key_set_tag_of(self.namespace).startswith(self.key_set):
             unchanged = False
-        return WriteResult(keys.revision, unchanged)
+        return CheckUnchangedResult(keys.revision, unchanged)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the keys with their version tags to `writer`, for another node."""

@@ -17,7 +17,7 @@ from raftcache.statemachine.model.limits import (
     limit_metadata,
 )
 from raftcache.statemachine.model.requester import Requester
-from raftcache.statemachine.model.results import TransactionResult, value_bytes
+from raftcache.statemachine.model.results import KeyResult, TransactionResult, value_bytes
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations.conditions import (
     Conditions,
@@ -32,7 +32,6 @@ from raftcache.statemachine.operations.operation import (
     REQUEST_OVERHEAD_BYTES,
     KeyAccess,
     KeyOperation,
-    KeyResult,
     Operation,
     read_operation,
     write_operation,
@@ -197,7 +196,7 @@ class Transaction(Operation):
         # All of it happens at one revision, and only now is it known whether that is a new one.
         for result in results:
             result.revision = state.revision_after
-        return TransactionResult(state.revision_after, succeeded, list(results))
+        return TransactionResult(state.revision_after, succeeded, results)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the conditions and the operations of both branches to `writer`, for the Raft log or for another

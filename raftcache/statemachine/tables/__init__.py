@@ -6,6 +6,7 @@
 - `pages`: writes and deletes the pages of collections.
 - `leases`: the rules of leases, locks and fences.
 - `lease_terms`: what a lease was granted with.
+- `session_record`: the format in which a client session is stored.
 - `sessions`: client sessions, which make retried writes take effect once.
 - `namespaces`: the settings, quota shares and counters of namespaces.
 - `namespace_table`: the namespaces of the shard, and which writes fit into their quotas.

@@ -29,12 +29,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
-from struct import Struct
-from struct import error as struct_error
 from typing import Final, TypeGuard
 
 from raftcache.errors import InvalidRequest, SessionExpired, SessionWindow
-from raftcache.formats import MalformedBytes, newer_version_error
+from raftcache.formats import MalformedBytes
 from raftcache.ids import NO_USER, Index, Revision, ShardId, UserId
 from raftcache.statemachine.model.layout import TABLE_SESSIONS, damaged_record_error, hash_of, seal, table_end, unseal
 from raftcache.statemachine.model.limits import check_integer
@@ -42,14 +40,8 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.result_codec import decode_result, encode_result
 from raftcache.statemachine.model.results import Failure, Result, WriteResult
 from raftcache.statemachine.tables.meta import SessionLimits
+from raftcache.statemachine.tables.session_record import SESSION_RECORD, SessionRecord
 from raftcache.statemachine.tables.state_hash import HASH_MASK
-
-SESSION_VERSION = 2
-_HEAD = Struct(">BQQIII")
-"""The head of a session record: version, first unacknowledged number, log index and position of the last use, reply
-count, and owner.
-"""
-_REPLY = Struct(">QI")
 
 SHARD_BITS = 16
 """The low bits of a session id, which hold the shard, so that ids are unique across shards.
@@ -68,14 +60,8 @@ DIGEST_BYTES: Final = 16
 _DIGEST_FOLLOWS: Final = b"\0"
 """The first byte of a cached reply that has its operation's digest before the result. No result begins with it."""
 
-_PLAIN = encode_result(WriteResult(Revision(0)))
-PLAIN_REPLY_BYTES = len(_PLAIN) + REPLY_OVERHEAD_BYTES
-_PLAIN_HEAD = _REPLY.pack(0, len(_PLAIN))[8:] + _PLAIN[:-8]
-_PLAIN_REPLY = Struct(f">Q{len(_PLAIN_HEAD)}sQ")
-"""The encoding of a plain write's cached reply in one struct: sequence number, constant bytes, revision.
-
-A checkpoint writes 100,000 of them.
-"""
+PLAIN_REPLY_BYTES = 11 + REPLY_OVERHEAD_BYTES
+"""The bytes that the cached reply of a plain write counts for, however large its revision is."""
 
 IDLE_ROUNDS = 4
 """A session counts as idle if its last use lies this many times as far back as that of the median session."""
@@ -669,27 +655,10 @@ def session_key(session_id: int) -> bytes:
 
 
 def _encode(session: ShardSession) -> bytes:
-    """Returns the body of a client session's stored record: its first unacknowledged sequence number, its last use, its
-    owner, and its cached replies.
-    """
-    # Replies are stored in log order, and loading keeps that order.
-    parts = [
-        _HEAD.pack(
-            SESSION_VERSION,
-            session.first_unacked,
-            session.used_index,
-            session.used_position,
-            len(session.replies),
-            session.owner,
-        )
-    ]
-    for sequence, reply in session.replies.items():
-        if isinstance(reply, int):
-            parts.append(_PLAIN_REPLY.pack(sequence, _PLAIN_HEAD, reply))
-        else:
-            parts.append(_REPLY.pack(sequence, len(reply)))
-            parts.append(reply)
-    return b"".join(parts)
+    """Returns the body of a session's stored record. Its runs must be unfolded."""
+    return SESSION_RECORD.encode(
+        SessionRecord(session.owner, session.first_unacked, session.used_index, session.used_position, session.replies)
+    )
 
 
 def _decode(key: bytes, record: bytes) -> ShardSession:
@@ -698,33 +667,21 @@ def _decode(key: bytes, record: bytes) -> ShardSession:
     Raises: `Corruption`, `UnsupportedVersion`.
     """
     body = unseal(key, record)
-    if body[0] > SESSION_VERSION:
-        raise newer_version_error(f"the session record {key!r}", found=body[0], known=SESSION_VERSION)
     try:
-        version, first_unacked, used_index, used_position, count, owner = _HEAD.unpack_from(body)
-        session = ShardSession(
-            int.from_bytes(key[1:], "big"),
-            UserId(owner),
-            first_unacked,
-            used_index=Index(used_index),
-            used_position=used_position,
-        )
-        at = _HEAD.size
-        for _ in range(count):
-            if body.startswith(_PLAIN_HEAD, at + 8):
-                sequence, _, revision = _PLAIN_REPLY.unpack_from(body, at)
-                at += _PLAIN_REPLY.size
-                session.replies[sequence] = revision
-                session.reply_bytes += PLAIN_REPLY_BYTES
-                continue
-            sequence, size = _REPLY.unpack_from(body, at)
-            at += _REPLY.size + size
-            reply = body[at - size : at]
-            _cached_result(reply)
-            session.replies[sequence] = reply
-            session.reply_bytes += size + REPLY_OVERHEAD_BYTES
-    except (struct_error, MalformedBytes) as error:
+        stored = SESSION_RECORD.decode(body)
+        for reply in stored.replies.values():
+            if isinstance(reply, bytes):
+                _cached_result(reply)
+    except MalformedBytes as error:
         raise damaged_record_error(key, record, f"is no session: {error}") from error
-    if version != SESSION_VERSION or at != len(body) or len(key) != 9:
+    if len(key) != 9:
         raise damaged_record_error(key, record, "is no session")
-    return session
+    return ShardSession(
+        int.from_bytes(key[1:], "big"),
+        stored.owner,
+        stored.first_unacked,
+        stored.replies,
+        sum([_size(each) for each in stored.replies.values()]),
+        stored.used_index,
+        stored.used_position,
+    )

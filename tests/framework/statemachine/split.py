@@ -5,7 +5,14 @@ from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CloseShard, Command, ImportRecords, Operation, Result, WriteResult
+from raftcache.statemachine.operations import (
+    CloseShard,
+    Command,
+    ImportRecords,
+    InternalResult,
+    Operation,
+    Result,
+)
 from raftcache.statemachine.split import CopyBatch, open_commands
 from tests.framework.statemachine.shard import TERM
 
@@ -30,4 +37,4 @@ def split_machine(parent: StateMachine, children: tuple[StateMachine, StateMachi
     results.append(apply_command(parent, CloseShard(ShardId(children[0].shard), Slot(at), parent.applied_index)))
     opening = open_commands(parent, 0)
     results += [apply_command(child, opening[child.shard]) for child in children]
-    assert all(isinstance(result, WriteResult) and result.succeeded for result in results), results
+    assert all(isinstance(result, InternalResult) and result.succeeded for result in results), results

@@ -12,7 +12,7 @@ from raftcache.raft.messages import InstallSnapshot
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Append, IncrementResult, Operation, Scan, TimeToLive
+from raftcache.statemachine.operations import Append, AppendResult, Operation, Scan, TimeToLive
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
 VALUE = bytes(64 << 10)
@@ -75,7 +75,7 @@ def test_appends_to_a_large_value_take_many_short_turns() -> None:
     asked = [nodes.ask(node, Append(b"trail", b"x"), run=False) for _ in range(100)]
     assert max(turns(node)) < 1.5 * TURN_BYTES
     assert 1 == len({each.reply.index for each in asked})
-    lengths = [each.result.value for each in asked if isinstance(each.result, IncrementResult)]
+    lengths = [each.result.value for each in asked if isinstance(each.result, AppendResult)]
     assert list(range(len(VALUE) + 1, len(VALUE) + 101)) == lengths
 
 
@@ -174,7 +174,7 @@ def test_stop_in_the_middle_of_an_entry_loses_nothing() -> None:
     node.stop()
     node.start()
     nodes.lead()
-    assert IncrementResult(102, len(VALUE) + 100) == nodes.ask(node, Append(b"trail", b"")).result  # type: ignore[arg-type]
+    assert AppendResult(102, len(VALUE) + 100) == nodes.ask(node, Append(b"trail", b"")).result  # type: ignore[arg-type]
 
 
 def test_snapshot_in_the_middle_of_an_entry_replaces_the_rest_of_it() -> None:

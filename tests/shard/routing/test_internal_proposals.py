@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import NotLeader, Overloaded, RaftCacheError
 from raftcache.shard.routing.internal_proposals import IN_FLIGHT_MAX
-from raftcache.statemachine.operations import AbortSplit, Result, WriteResult
+from raftcache.statemachine.operations import AbortSplit, InternalResult, Result, WriteResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, at_end_nothing_in_flight
 
@@ -40,7 +40,7 @@ def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
         proposals = Proposals(leader)
         proposals.propose(7)
         nodes.run()
-        assert isinstance(proposals.results[7], WriteResult)
+        assert isinstance(proposals.results[7], InternalResult)
         nodes.until(lambda: {7} == {aborted_split_of(node) for node in nodes}, "all to apply it")
 
 

@@ -122,7 +122,7 @@ def test_locks_are_renewed_and_pass_on_without_space(
     assert isinstance(result_of(nodes, nodes[2], Lock(b"l", 1)), StorageFull)
     assert 3_000 == result_of(nodes, nodes[2], KeepAlive(first)).left_ms
     pass_ms(nodes, 2_000)
-    assert result_of(nodes, nodes[2], RevokeLease(first)).deleted
+    assert result_of(nodes, nodes[2], RevokeLease(first)).found
     assert third == result_of(nodes, nodes[2], ObserveLock(b"l")).holder
 
 

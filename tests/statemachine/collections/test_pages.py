@@ -194,7 +194,7 @@ def test_a_refused_or_repeated_commit_writes_no_page() -> None:
     commit.replies = [(SessionStamp(shard.open(), 1, 1), b"reply")]
     shard.one(commit)
     state_hash = shard.machine.state_hash
-    assert (b"reply", state_hash) == (shard.one(commit).previous.value, shard.machine.state_hash)
+    assert (b"reply", state_hash) == (shard.one(commit).cached_reply, shard.machine.state_hash)
 
 
 @pytest.mark.parametrize("key", [KEY, KEY.ljust(900, b"x")], ids=["short", "long"])

@@ -105,7 +105,7 @@ class Leasing(RuleBasedStateMachine):
 
     @rule(lease=granted)
     def revoke(self, lease: int) -> None:
-        assert (lease in self.leases) == self.shard.ask(RevokeLease(lease)).deleted
+        assert (lease in self.leases) == self.shard.ask(RevokeLease(lease)).found
         self._end(lease)
 
     @rule(keys=st.permutations(KEYS), one=granted, other=granted)

@@ -15,6 +15,7 @@ from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, firs
 from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
     CloseSession,
+    CloseSessionResult,
     CloseShard,
     Command,
     CompareAndSwap,
@@ -35,11 +36,11 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.tables.meta import STATE_KEY
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
+from raftcache.statemachine.tables.session_record import SESSION_VERSION
 from raftcache.statemachine.tables.sessions import (
     PLAIN_REPLY_BYTES,
     REPLY_OVERHEAD_BYTES,
     RETRIED_FAILURE,
-    SESSION_VERSION,
     session_key,
 )
 from raftcache.statemachine.verification import verify
@@ -169,9 +170,9 @@ def test_unknown_sessions_are_refused(shard: Shard) -> None:
     """A command of an unknown or closed session is refused with SESSION_EXPIRED."""
     session = shard.open()
     assert "SESSION_EXPIRED" == shard.refused(Increment(b"n"), SessionStamp(session + 1, 1, 1)).reason
-    assert WriteResult(0, deleted=True) == shard.one(CloseSession(session))  # type: ignore[arg-type]
+    assert CloseSessionResult(0, True) == shard.one(CloseSession(session))  # type: ignore[arg-type]
     assert "SESSION_EXPIRED" == shard.refused(Increment(b"n"), SessionStamp(session, 1, 1)).reason
-    assert WriteResult(0) == shard.one(CloseSession(session))  # type: ignore[arg-type]
+    assert CloseSessionResult(0, False) == shard.one(CloseSession(session))  # type: ignore[arg-type]
     shard.reload()
     assert "SESSION_EXPIRED" == shard.refused(Increment(b"n"), SessionStamp(session, 1, 1)).reason
 
@@ -305,7 +306,7 @@ def test_a_command_may_end_its_own_session() -> None:
     """A command that closes or evicts its own session leaves no reply bytes behind."""
     shard = Shard(limits=LimitsSection(sessions_max=1))
     session = shard.open()
-    assert isinstance(shard.one(CloseSession(session), SessionStamp(session, 1, 1)), WriteResult)
+    assert isinstance(shard.one(CloseSession(session), SessionStamp(session, 1, 1)), CloseSessionResult)
     session = shard.open()
     assert isinstance(shard.one(OpenSession(), SessionStamp(session, 1, 1)), SessionResult)
     assert (1, 0) == (shard.machine.session_count, shard.machine._sessions.reply_bytes)
@@ -582,7 +583,7 @@ def test_opening_many_sessions_pushes_out_only_ones_own(reloaded: bool) -> None:
             shard.reload()
     assert first == [shard.one(Increment(b"n"), stamp) for stamp in stamps]
     (close,) = shard.machine.sessions_to_close(opening=1, user=MAL)
-    assert WriteResult(Revision(2), deleted=True) == shard.one(close)
+    assert CloseSessionResult(Revision(2), True) == shard.one(close)
 
 
 @pytest.mark.parametrize(("sessions", "value_bytes"), [(40, 300), (1, 9_800)])

@@ -24,6 +24,7 @@ from raftcache.statemachine.model.ttl import bad_ttl_error
 from raftcache.statemachine.operations import (
     DEFAULT_NAMESPACE,
     Append,
+    AppendResult,
     CloseSession,
     CompareAndSwap,
     Comparison,
@@ -40,6 +41,7 @@ from raftcache.statemachine.operations import (
     LeaseOperation,
     OpenSession,
     Operation,
+    OutOfBoundsResult,
     Put,
     Result,
     SessionResult,
@@ -338,7 +340,7 @@ def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Res
     if isinstance(result, IncrementResult):
         message.value = result.value
         return
-    assert isinstance(result, WriteResult), f"an Increment has the result {result}"
+    assert isinstance(result, OutOfBoundsResult), f"an Increment has the result {result}"
     message.out_of_bounds = True
     if result.current is not None:
         fill_entry(message.current, result.current)
@@ -346,8 +348,8 @@ def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Res
 
 def _fill_append(message: kv_pb2.AppendResponse, _: Append, result: Result) -> None:
     """Writes the length of the value after an append into the protobuf response."""
-    assert isinstance(result, IncrementResult), f"an Append has the result {result}"
-    message.length = result.value
+    assert isinstance(result, AppendResult), f"an Append has the result {result}"
+    message.length = result.length
 
 
 def _fill_touch(message: kv_pb2.TouchResponse, _: Touch, result: Result) -> None:

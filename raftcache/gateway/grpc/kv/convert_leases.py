@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.statemachine.model.lease_records import token_of
-from raftcache.statemachine.model.results import LeaseResult, LockResult, WriteResult
+from raftcache.statemachine.model.results import LeaseResult, LockResult, RevokeLeaseResult
 from raftcache.statemachine.operations import (
     GetLease,
     GrantLease,
@@ -27,9 +27,9 @@ def _fill_keep_alive(message: lease_pb2.KeepAliveResponse, _: Operation, result:
     message.ttl_ms = result.granted_ms
 
 
-def _fill_revoke(message: lease_pb2.RevokeLeaseResponse, _: Operation, result: WriteResult) -> None:
+def _fill_revoke(message: lease_pb2.RevokeLeaseResponse, _: Operation, result: RevokeLeaseResult) -> None:
     """Writes into the protobuf response whether the lease to be revoked still existed."""
-    message.found = result.deleted
+    message.found = result.found
 
 
 def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: LeaseResult) -> None:

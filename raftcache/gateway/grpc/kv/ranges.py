@@ -29,8 +29,8 @@ from raftcache.gateway.fanout import (
     draw_key_within,
     follow_split,
     owned_slots,
-    page_of,
     require_same_namespace,
+    result_as,
     shards_in,
     shards_of_namespace,
 )
@@ -44,8 +44,9 @@ from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import (
     DeleteMany,
-    IncrementResult,
+    DeleteManyResult,
     Scan,
+    ScanResult,
 )
 from raftcache.v1 import kv_pb2
 
@@ -88,7 +89,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
     if not request.token:
         slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, namespace)}
         replies = yield [(shard, replace(scan, limit=1, count_only=True)) for shard in slots]
-        looks = {slots[shard]: page_of(reply) for shard, reply in zip(slots, replies, strict=True)}
+        looks = {slots[shard]: result_as(ScanResult, reply) for shard, reply in zip(slots, replies, strict=True)}
         left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
         return _encode_step(0, left, b"", namespace=namespace)
 
@@ -98,13 +99,11 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
     shards = shards_in(gateway, first_slots)
     shard, left[:1] = shards[0], [(owned_slots(gateway, each), as_of) for each in shards]
     replies = yield [(shard, replace(scan, start=start_key))]
-    page, deleted = page_of(replies[0]), 0
+    page, deleted = result_as(ScanResult, replies[0]), 0
     keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
     if keys:
         replies = yield [(shard, DeleteMany(keys, as_of, scan.namespace))]
-        result = replies[0].result
-        assert isinstance(result, IncrementResult), f"a DeleteMany has the result {result}"
-        deleted = result.value
+        deleted = result_as(DeleteManyResult, replies[0]).count
     return _encode_step(deleted, left if page.more else left[1:], page.next_key, namespace=namespace)
 
 

@@ -31,8 +31,8 @@ from raftcache.gateway.fanout import (
     are_ascending,
     merge_in_order,
     owned_slots,
-    page_of,
     require_same_namespace,
+    result_as,
     shards_in,
     shards_of_namespace,
 )
@@ -167,7 +167,7 @@ class PageScan:
         request, response = self._request, kv_pb2.ScanResponse()
         pages: list[tuple[ShardId, ScanResult]] = []
         for shard, reply in zip(self._slots, replies, strict=True):
-            result = page_of(reply)
+            result = result_as(ScanResult, reply)
             fill_header(response.headers.add(), reply, result.revision, self._gateway.routes.leader_hint)
             if not result.more and shard in self._next_parts:
                 result.more, result.next_key = True, self._next_parts[shard]

@@ -14,7 +14,7 @@ from typing import Final
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.gateway.fanout import ShardOperations
+from raftcache.gateway.fanout import ShardOperations, result_as
 from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -30,7 +30,7 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError,
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.shard.request import Reply
-from raftcache.statemachine.operations import CountKeys, IncrementResult, TransactionResult
+from raftcache.statemachine.operations import CountKeys, KeyCountResult
 from raftcache.statemachine.tables.namespaces import Namespace
 
 
@@ -221,18 +221,12 @@ class KeyCounts:
     def add(self, replies: list[Reply]) -> None:
         """Adds the shards' replies to `CountKeys` to these totals."""
         for reply in replies:
-            keys, expiring, used_bytes, expired, evicted = _counted(reply)
-            self.keys += keys
-            self.expiring += expiring
-            self.used_bytes += used_bytes
-            self.expired += expired
-            self.evicted += evicted
-
-
-def _counted(reply: Reply) -> list[int]:
-    """Returns the numbers in a shard's successful reply to `CountKeys`."""
-    assert isinstance(reply.result, TransactionResult), f"a count returned {reply.result}"
-    return [each.value for each in reply.result.results if isinstance(each, IncrementResult)]
+            counts = result_as(KeyCountResult, reply)
+            self.keys += counts.keys
+            self.expiring += counts.expiring
+            self.used_bytes += counts.record_bytes
+            self.expired += counts.expirations
+            self.evicted += counts.evictions
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [

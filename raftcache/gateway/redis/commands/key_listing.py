@@ -25,7 +25,7 @@ from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR,
 from raftcache.key_range import prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.long_keys import stored_key
-from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.results import ListKeysResult, ValueType
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned
 from raftcache.statemachine.operations import ListKeys, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
@@ -109,6 +109,7 @@ class _Listing:
                 page = self._read(
                     Scan(lo, hi, self._page_keys(), PAGE_KEY_BYTES_MAX, True, False, self._view.call.namespace, start)
                 )
+                assert isinstance(page, ScanResult), type(page)
                 keys += [entry.key for entry in page.entries]
                 if len(keys) > most:
                     return False
@@ -128,11 +129,12 @@ class _Listing:
             hi, page_keys = min(hi, ((lo >> HASH_BITS) + SCAN_WINDOW_SLOTS) << HASH_BITS), self._page_keys()
         while reached < hi:
             page = self._read(ListKeys(reached, hi, page_keys, self._view.call.namespace))
-            if int.from_bytes(page.next_key, "big") == reached:
+            assert isinstance(page, ListKeysResult), type(page)
+            if page.next_cursor == reached:
                 # The leader is building its index of cursors, a part with each call.
                 return lo
             keys += [entry.key for entry in page.entries]
-            reached = int.from_bytes(page.next_key, "big")
+            reached = page.next_cursor
             yield
             if self.readable.everything:
                 break
@@ -166,7 +168,7 @@ class _Listing:
         """Returns how many keys to read in one step."""
         return max(1, PAGE_KEYS_MAX // self._options.pattern.match_cost)
 
-    def _read(self, operation: Scan | ListKeys) -> ScanResult:
+    def _read(self, operation: Scan | ListKeys) -> ScanResult | ListKeysResult:
         """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has examined too many keys or bytes."""
         page, work_bytes = self._view.list_keys(operation)
         self._pass(0, work_bytes)

@@ -12,6 +12,7 @@ from raftcache.gateway.redis.execution.command_table import NativeOp, parse_inte
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind
 from raftcache.statemachine.operations import (
     Append,
+    AppendResult,
     Condition,
     ConditionKind,
     Delete,
@@ -106,6 +107,8 @@ def _success_reply(operation: KeyOperation, result: Result) -> object:
 
 def _number_reply(operation: KeyOperation, result: Result) -> object:
     """Returns the number that an increment or an append has produced: the new value or the new length."""
+    if isinstance(result, AppendResult):
+        return result.length
     assert isinstance(result, IncrementResult), f"{type(result).__name__} is not a number"
     return result.value
 

@@ -19,7 +19,7 @@ from typing import Final
 from raftcache.auth.permissions import PrefixSet
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.fanout import Rounds, draw_key, page_of, shards_of_namespace
+from raftcache.gateway.fanout import Rounds, draw_key, result_as, shards_of_namespace
 from raftcache.gateway.redis.commands.key_listing import (
     CURSOR_END,
     SCAN_WINDOW_SLOTS,
@@ -47,7 +47,7 @@ from raftcache.key_range import KeyRange, prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
-from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
+from raftcache.statemachine.operations import KeyEntry, ListKeys, ListKeysResult, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 SCAN_PAGES_MAX: Final = 32
@@ -121,7 +121,7 @@ def _read_in_key_order(
         while more:
             scan = Scan(lo, hi, page_keys, PAGE_KEY_BYTES_MAX, True, count_only, namespace, start)
             replies = yield [(shard, scan)]
-            page = page_of(replies[0])
+            page = result_as(ScanResult, replies[0])
             if not on_page(page):
                 return False
             start, more = page.next_key, page.more
@@ -200,11 +200,11 @@ def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
                 break
             lo, hi, shard = ranges.pop()
             replies = yield [(shard, ListKeys(lo, hi, min(count, _keys_per_page(pattern)), namespace))]
-            page = page_of(replies[0])
+            page = result_as(ListKeysResult, replies[0])
             found.add(_selected(page.entries, options))
-            count -= page.count
-            if page.more:
-                ranges.append((int.from_bytes(page.next_key, "big"), hi, shard))
+            count -= len(page.entries)
+            if page.next_cursor < hi:
+                ranges.append((page.next_cursor, hi, shard))
     finally:
         found.release()
     return [b"%d" % (ranges[-1][0] if ranges else 0), found.keys]
@@ -246,7 +246,7 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
     try:
         while lo < hi:
             replies = yield [(shard, ListKeys(lo, hi, min(page_keys, _keys_per_page(pattern)), namespace))]
-            page, entries = page_of(replies[0]), []
+            page, entries = result_as(ListKeysResult, replies[0]), []
             for entry in [each for each in page.entries if readable.contains(each.key)]:
                 # Keys with the same cursor belong in one reply.
                 if count > 0 or cursor_of(stored_key(entry.key)) < reached:
@@ -254,10 +254,10 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
                     entries.append(entry)
             found.add(_selected(entries, options))
             # A replica makes no progress while it builds its index.
-            waits += int.from_bytes(page.next_key, "big") == lo
+            waits += page.next_cursor == lo
             if count <= 0 or waits == SCAN_PAGES_MAX:
                 return [b"%d" % reached, found.keys]
-            lo, page_keys = int.from_bytes(page.next_key, "big"), min(2 * page_keys, PAGE_KEYS_MAX)
+            lo, page_keys = page.next_cursor, min(2 * page_keys, PAGE_KEYS_MAX)
     finally:
         found.release()
     return [b"%d" % (hi if hi < end else ranges[-1][0] if ranges else 0), found.keys]
@@ -370,9 +370,9 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
     try:
         while lo < hi and (keys_max is None or count < keys_max):
             replies = yield [(shard, ListKeys(lo, hi, page_keys, namespace))]
-            page = page_of(replies[0])
+            page = result_as(ListKeysResult, replies[0])
             keys = [entry.key for entry in page.entries if readable.contains(entry.key)]
-            lo, count = int.from_bytes(page.next_key, "big"), count + len(keys)
+            lo, count = page.next_cursor, count + len(keys)
             if keys_max:
                 found.add(keys)
     finally:

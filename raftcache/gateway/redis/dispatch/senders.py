@@ -40,6 +40,7 @@ from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteKeys,
+    DeleteKeysResult,
     Failure,
     GetResult,
     KeyOperation,
@@ -49,7 +50,6 @@ from raftcache.statemachine.operations import (
     PutManyResult,
     Result,
     SessionStamp,
-    WriteResult,
     result_bytes,
 )
 
@@ -282,13 +282,12 @@ class BulkDelete(Sender):
 
     def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
         result = reply.result
-        if not isinstance(result, WriteResult):
+        if not isinstance(result, DeleteKeysResult):
             context.on_error(request, error_in(reply))
             return
         if not request.small_reply:
             context.record_reply_size(request, result_bytes(result))
-        assert result.previous is not None, "the result does not say which keys have existed"
-        context.succeed(request, [b":1\r\n" if existed else b":0\r\n" for existed in result.previous.value])
+        context.succeed(request, [b":1\r\n" if existed else b":0\r\n" for existed in result.existed])
 
 
 class LeaderCallSender(Sender):

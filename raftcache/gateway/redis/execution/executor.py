@@ -56,7 +56,13 @@ from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.node import Node
 from raftcache.shard.request import Latch, Reply, Request
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.statemachine.operations import CheckUnchanged, Operation, OptimisticCommit, WriteResult
+from raftcache.statemachine.operations import (
+    CheckUnchanged,
+    CheckUnchangedResult,
+    CommitResult,
+    Operation,
+    OptimisticCommit,
+)
 from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
@@ -338,15 +344,15 @@ class LeaderExecutor:
         Raises: `RaftCacheError` if the operation has failed, or the batch has had too many conflicts.
         """
         result, view = reply.result, batch.view
-        if not isinstance(result, WriteResult):
+        if not isinstance(result, (CommitResult, CheckUnchangedResult)):
             raise failure_of(reply) or RaftCacheError(BUG)
         was_fresh, batch.has_read_index = batch.has_read_index, True
         if not batch.finished:
             # The batch has got its read index, or its latch.
             return True
         if result.succeeded:
-            if result.previous is not None:
-                batch.finished[0].response = result.previous.value
+            if isinstance(result, CommitResult) and result.cached_reply is not None:
+                batch.finished[0].response = result.cached_reply
             if view is not None and not batch.is_committing:
                 # Only the history of a leader proves that a key under WATCH has stayed absent.
                 view.reader.check_leader()

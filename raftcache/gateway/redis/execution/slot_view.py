@@ -30,7 +30,7 @@ from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
-from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ValueType
+from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ListKeysResult, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
 from raftcache.statemachine.operations import (
     Delete,
@@ -333,7 +333,7 @@ class SlotView:
             batch.peeked[key] = entry
         return _item_of(entry)
 
-    def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult, int]:
+    def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult | ListKeysResult, int]:
         """Returns one page of the stored keys of a pinned namespace, and the work that this took, in bytes. It makes
         the commit fail if a key is created meanwhile. The page ignores uncommitted writes, so only `get` tells whether
         a listed key still exists.

@@ -143,6 +143,7 @@ class KeyReader:
         """
         reader = LeaderReader(self._node.require_engine(), shard, self._node.clock.monotonic_ns())
         found, _ = reader.list_keys(scan, hide_due=True)
+        assert isinstance(found, ScanResult), type(found)
         if not reader.is_snapshot:
             raise Unavailable(f"shard {shard} is applying a large write: try again")
         return reader, found

@@ -21,7 +21,7 @@ class SetCachedSlots(SystemOperation):
     """A command of the leader that replaces the shard's record of the slots whose keys clients may have in their
     caches. The next leader delays writes to those slots for `delegation_ms`. It takes no revision.
 
-    Result: a `WriteResult`.
+    Result: an `InternalResult`.
     """
 
     bitmap: bytes

@@ -26,7 +26,7 @@ class MaintenanceOperation(Operation):
     The keys may change before the command is applied, so every replica checks each key again. A command without keys
     only advances the shard time.
 
-    Result: a `WriteResult`.
+    Result: an `InternalResult`, which fails in an entry of another term.
     """
 
     __slots__ = ()

@@ -21,7 +21,7 @@ from raftcache.statemachine.tables.namespaces import ALLOCATION, QuotaAllocation
 class SetNamespaces(SystemOperation):
     """A command that replaces the shard's list of namespaces, and the shard's part of each one's quota.
 
-    Result: a `WriteResult`, which fails if the command is out of date.
+    Result: an `InternalResult`, which fails if the command is out of date.
     """
 
     allocation: QuotaAllocation

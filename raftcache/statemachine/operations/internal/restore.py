@@ -15,7 +15,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import FENCE_TOKEN_BYTES, FENCES
 from raftcache.statemachine.model.limits import check_integer, check_key, check_namespace, check_value
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
-from raftcache.statemachine.model.results import WriteResult
+from raftcache.statemachine.model.results import InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -55,7 +55,7 @@ class Restore(Operation):
 
     It first raises the shard's revision to `revision`, and then writes the unexpired keys at one revision.
 
-    Result: a `WriteResult`. It fails once the shard's revision is `LOADING_REVISIONS` beyond `revision`. The end of a
+    Result: an `InternalResult`. It fails once the shard's revision is `LOADING_REVISIONS` beyond `revision`. The end of a
     restore jumps there, so a delayed duplicate cannot undo later writes of clients.
     """
 
@@ -63,14 +63,14 @@ class Restore(Operation):
     keys: list[SavedKey]
     namespace: int = DEFAULT_NAMESPACE
 
-    def execute(self, table: KeyTable) -> WriteResult:
+    def execute(self, table: KeyTable) -> InternalResult:
         """Writes the backup's keys to `table`.
 
         The result fails if the restore is over, or if the shard does not own a key's slot.
         """
         owned = all(table.owned[slot_in(self.namespace, saved.key)] for saved in self.keys)
         if not owned or table.revision >= self.revision + LOADING_REVISIONS:
-            return WriteResult(table.revision, succeeded=False)
+            return InternalResult(table.revision, succeeded=False)
         if table.revision < self.revision:
             table.revision = table.compacted_revision = Revision(self.revision)
         relevant = [saved for saved in self.keys if saved.is_root or not saved.has_expired(table.time_of_day_ms)]
@@ -88,7 +88,7 @@ class Restore(Operation):
             # A fence loses the number of its namespace, which is another one in the restored cluster.
             value = saved.value[:FENCE_TOKEN_BYTES] if self.namespace == FENCES else saved.value
             table.put_record(saved.key, self.namespace, value, lifetime, saved.version, is_root=saved.is_root)
-        return WriteResult(table.revision)
+        return InternalResult(table.revision)
 
     def _drop_collection(self, table: KeyTable, saved: SavedKey) -> None:
         """Marks the pages of an expired collection as garbage, and removes its key if an earlier attempt has written

@@ -26,7 +26,7 @@ from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
 from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.result_codec import encode_column, read_column
-from raftcache.statemachine.model.results import Failure, WriteResult
+from raftcache.statemachine.model.results import Failure, InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations.fields import STAMPED, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
@@ -67,7 +67,9 @@ class SplitOperation(Operation):
             raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
         return SHARD_WIDE
 
-    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+    def execute(
+        self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
+    ) -> InternalResult | Failure:
         """Applies the command to a shard's slots and phase (`ownership`) and to its keys (`table`), and returns the
         result. The command is number `position`, counted from 0, in the log entry `index`.
         """
@@ -78,7 +80,7 @@ class SplitOperation(Operation):
 class ImportRecords(SplitOperation):
     """A command that copies stored records of a shard that is being split into one of its two new shards.
 
-    Result: a `WriteResult`, which fails if the new shard does not match `checksum` afterwards. A `Failure` says that the
+    Result: an `InternalResult`, which fails if the new shard does not match `checksum` afterwards. A `Failure` says that the
     command is out of sequence, or that the shard has taken records from the leader of another term.
     """
 
@@ -101,7 +103,9 @@ class ImportRecords(SplitOperation):
         """Returns True, because the copy takes disk space."""
         return True
 
-    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+    def execute(
+        self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
+    ) -> InternalResult | Failure:
         """Writes the records to `table` if this is the next command in the sequence from the parent shard's leader. A
         duplicate of the previous command writes nothing and gets the same result. Any other command gets a `Failure`.
         """
@@ -121,7 +125,7 @@ class ImportRecords(SplitOperation):
             for key, record in pairs:
                 table.import_record(key, record or None)
         hashes = table.hashes
-        return WriteResult(
+        return InternalResult(
             table.revision, self.checksum is None or self.checksum == (hashes.record_count(), hashes.total())
         )
 
@@ -157,7 +161,7 @@ class ImportRecords(SplitOperation):
 class CloseShard(SplitOperation):
     """The command that decides a split: the shard stops serving for good, and its two children take over its slots.
 
-    Result: a `WriteResult`. It fails if the split was aborted, or if this is not the first command after the log index
+    Result: an `InternalResult`. It fails if the split was aborted, or if this is not the first command after the log index
     `after`, at which the children were compared with the shard.
     """
 
@@ -168,7 +172,9 @@ class CloseShard(SplitOperation):
     after: Index
     """The log index as of which the children were found to hold exactly the shard's records."""
 
-    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+    def execute(
+        self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
+    ) -> InternalResult | Failure:
         """Closes the shard if the split was not aborted, and no other command has entered the log since the copy was
         found to be complete. Otherwise nothing changes, and the result reports a failure.
         """
@@ -176,7 +182,7 @@ class CloseShard(SplitOperation):
         closes = ownership.phase is ShardPhase.OPEN and self.split > ownership.aborted_split and follows
         if closes:
             ownership.phase, ownership.split, ownership.split_at = ShardPhase.CLOSED, self.split, self.at
-        return WriteResult(table.revision, closes)
+        return InternalResult(table.revision, closes)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the split's id, its slot and the compared log index to `writer`, for the log."""
@@ -194,18 +200,20 @@ class CloseShard(SplitOperation):
 class AbortSplit(SplitOperation):
     """A command after which a split can no longer close its shard, so that the split's children may be deleted.
 
-    Result: a `WriteResult`, which fails if the shard is closed already.
+    Result: an `InternalResult`, which fails if the shard is closed already.
     """
 
     split: ShardId
     """The id of the first child."""
 
-    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+    def execute(
+        self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
+    ) -> InternalResult | Failure:
         """Records that this split and all earlier ones are aborted, if the shard is open."""
         is_open = ownership.phase is ShardPhase.OPEN
         if is_open:
             ownership.aborted_split = max(ownership.aborted_split, self.split)
-        return WriteResult(table.revision, is_open)
+        return InternalResult(table.revision, is_open)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the split's id to `writer`, for the log."""
@@ -222,7 +230,7 @@ class AbortSplit(SplitOperation):
 class OpenShard(SplitOperation):
     """A command that lets a new shard serve its slots, where the closed shard from which it was split has left off.
 
-    Result: a `WriteResult`. It succeeds also if the shard was opened before.
+    Result: an `InternalResult`. It succeeds also if the shard was opened before.
     """
 
     parent: ShardId
@@ -239,7 +247,9 @@ class OpenShard(SplitOperation):
     totals: list[NamespaceTotals]
     """The parent's usage and counters for each namespace of `allocation`, in the same order."""
 
-    def execute(self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> WriteResult | Failure:
+    def execute(
+        self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
+    ) -> InternalResult | Failure:
         """Opens a split's new shard: gives it its slots, and the parent shard's revision, time, namespaces and
         counters. A shard that was opened before is left unchanged.
         """
@@ -248,7 +258,7 @@ class OpenShard(SplitOperation):
             ownership.first_revision = table.revision = table.compacted_revision = self.revision
             table.clock_ms = max(table.clock_ms, self.clock_ms)
             self._inherit_namespaces(table)
-        return WriteResult(table.revision)
+        return InternalResult(table.revision)
 
     def _inherit_namespaces(self, table: KeyTable) -> None:
         """Gives the new shard the parent's namespaces, with its part of their quota shares and of their counters."""

@@ -9,7 +9,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_value, describe_key
-from raftcache.statemachine.model.results import IncrementResult
+from raftcache.statemachine.model.results import AppendResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
@@ -23,7 +23,7 @@ _LIMIT = Struct(">I")
 class Append(TimedWrite):
     """An operation that appends `value` to a key's value. An absent key is created with the given TTL.
 
-    Result: an `IncrementResult` with the new length.
+    Result: an `AppendResult`.
     """
 
     key: bytes
@@ -52,7 +52,7 @@ class Append(TimedWrite):
         """Returns the approximate memory of this request in bytes: its key, the appended bytes and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
 
-    def evaluate(self, state: WriteSet) -> IncrementResult:
+    def evaluate(self, state: WriteSet) -> AppendResult:
         """Appends to the key's value in `state`, which buffers the writes of one command, and returns the new length.
 
         An absent key is created.
@@ -68,7 +68,7 @@ class Append(TimedWrite):
                 f"{self.value_bytes_max}: go on under another key. Nothing was changed"
             )
         state.put(self.key, value, self.lifetime_if_new(state, entry))
-        return IncrementResult(state.revision, len(value))
+        return AppendResult(state.revision, len(value))
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the key, the appended bytes, the TTL and the size limit to `writer`, for the Raft log or for another

@@ -10,7 +10,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_integer, describe_key
-from raftcache.statemachine.model.results import IncrementResult, KeyEntry, WriteResult
+from raftcache.statemachine.model.results import IncrementResult, KeyEntry, OutOfBoundsResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
@@ -30,7 +30,7 @@ class Increment(TimedWrite):
 
     An absent key starts from `initial`, and only then does the TTL apply.
 
-    Result: an `IncrementResult`, or a failed `WriteResult` if the sum would pass `minimum` or `maximum` in the
+    Result: an `IncrementResult`, or an `OutOfBoundsResult` if the sum would pass `minimum` or `maximum` in the
     direction of `delta`.
     """
 
@@ -68,11 +68,11 @@ class Increment(TimedWrite):
         """
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 
-    def evaluate(self, state: WriteSet) -> IncrementResult | WriteResult:
+    def evaluate(self, state: WriteSet) -> IncrementResult | OutOfBoundsResult:
         """Adds `delta` to the number at the key in `state`, which buffers the writes of one command, and returns the
         sum.
 
-        If that would pass `minimum` or `maximum`, it returns a failed `WriteResult` with the current entry.
+        If that would pass `minimum` or `maximum`, it returns an `OutOfBoundsResult` with the current entry.
 
         Raises: `InvalidRequest` if the value is no number, or the sum overflows 64 bits.
         """
@@ -85,7 +85,7 @@ class Increment(TimedWrite):
                 f"nothing was changed"
             )
         if (self.delta > 0 and number > self.maximum) or (self.delta < 0 and number < self.minimum):
-            return WriteResult(state.revision, False, None, entry)
+            return OutOfBoundsResult(state.revision, entry)
         state.put(self.key, b"%d" % number, self.lifetime_if_new(state, entry))
         return IncrementResult(state.revision, number)
 

@@ -36,8 +36,7 @@ def pack_key(key: bytes) -> bytes:
 class DeleteKeys(Operation):
     """An operation that deletes keys from a pinned namespace, all or none. Each deleted key takes its own revision.
 
-    Result: a `WriteResult` whose `previous.value` has one byte for each key, which is 1 if the key was deleted and 0 if
-    it was absent.
+    Result: a `DeleteKeysResult`.
     """
 
     packed_keys: bytes

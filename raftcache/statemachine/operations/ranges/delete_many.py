@@ -13,7 +13,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_asked_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.result_codec import encode_column, read_column
-from raftcache.statemachine.model.results import IncrementResult
+from raftcache.statemachine.model.results import DeleteManyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
@@ -30,14 +30,14 @@ class DeleteMany(Operation):
 
     Keys created later stay, so a retry deletes nothing new.
 
-    Result: an `IncrementResult` with the number of deleted keys.
+    Result: a `DeleteManyResult`.
     """
 
     keys: list[bytes]
     as_of: Revision
     namespace: int = DEFAULT_NAMESPACE
 
-    def execute(self, table: KeyTable) -> IncrementResult:
+    def execute(self, table: KeyTable) -> DeleteManyResult:
         """Deletes the keys from `table`, and returns their number.
 
         It skips keys in slots that the shard does not own.
@@ -46,7 +46,7 @@ class DeleteMany(Operation):
         found = [table.get(key, self.namespace) for key in owned]
         keys = [stored_key(entry.key) for entry in found if entry is not None and entry.create_revision <= self.as_of]
         table.remove(keys, self.namespace, ChangeKind.DELETED)
-        return IncrementResult(table.revision, len(keys))
+        return DeleteManyResult(table.revision, len(keys))
 
     @staticmethod
     def grows() -> bool:

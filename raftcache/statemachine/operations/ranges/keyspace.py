@@ -11,7 +11,12 @@ from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import check_namespace
 from raftcache.statemachine.model.long_keys import stored_range
-from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
+from raftcache.statemachine.model.results import (
+    KeyCountResult,
+    ListKeysResult,
+    PickKeyResult,
+    Result,
+)
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KeyAccess, Operation
@@ -63,23 +68,16 @@ class KeyspaceRead(Operation):
 
 @dataclass(slots=True)
 class CountKeys(KeyspaceRead):
-    """A read that counts the keys of one namespace in one shard.
-
-    Its result is a `TransactionResult` of five `IncrementResult`s. In order, their values are: the number of stored
-    keys, the number of those with a TTL, the bytes of all stored records, the number of keys expired so far, and the
-    number evicted so far.
-    """
+    """A read that counts the keys of one namespace in one shard. Result: a `KeyCountResult`."""
 
     namespace: int
 
-    def read(self, table: KeyTable) -> Result:
-        """Returns the counts of the namespace in this shard, as the `IncrementResult`s of a `TransactionResult`:
-        stored keys, keys with a TTL, bytes, expired keys and evicted keys.
-        """
+    def read(self, table: KeyTable) -> KeyCountResult:
         used = table.namespaces.usage(self.namespace)
         stats = table.namespaces.stats.get(self.namespace) or NamespaceStats()
-        counts = [used.keys, used.expiring, used.record_bytes, stats.expirations, stats.evictions]
-        return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
+        return KeyCountResult(
+            table.revision, used.keys, used.expiring, used.record_bytes, stats.expirations, stats.evictions
+        )
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the namespace whose keys are counted to `writer`, for another node."""
@@ -100,8 +98,7 @@ class ListKeys(KeyspaceRead):
 
     A page never ends between keys with the same cursor.
 
-    Result: a `ScanResult` without values. Its `next_key` is the next cursor, big-endian; it is `lo` while the slot
-    index is still being built.
+    Result: a `ListKeysResult`.
     """
 
     lo: int
@@ -109,8 +106,8 @@ class ListKeys(KeyspaceRead):
     limit: int
     namespace: int
 
-    def read(self, table: KeyTable) -> Result:
-        """Returns one page of a Redis SCAN: keys without values, and the next cursor in `next_key`.
+    def read(self, table: KeyTable) -> ListKeysResult:
+        """Returns one page of keys.
 
         It first builds a further part of the index of keys by cursor, and returns an empty page while that is
         incomplete.
@@ -121,12 +118,12 @@ class ListKeys(KeyspaceRead):
         if order is None:
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
         order.idle_ticks = 0
-        page = ScanResult(table.revision)
-        reached = self._fill(page, order, table) if order.extend(table.fingerprints) else self.lo
-        page.count, page.more, page.next_key = len(page.entries), reached < self.hi, reached.to_bytes(8, "big")
+        page = ListKeysResult(table.revision, [], self.lo)
+        if order.extend(table.fingerprints):
+            page.next_cursor = self._fill(page, order, table)
         return page
 
-    def _fill(self, page: ScanResult, order: SlotIndex, table: KeyTable) -> int:
+    def _fill(self, page: ListKeysResult, order: SlotIndex, table: KeyTable) -> int:
         """Adds the live keys from the cursor `lo` on to `page` until a limit is reached, and returns the cursor of the
         next page.
         """
@@ -170,10 +167,7 @@ class PickKey(Operation):
     """A read that picks a random stored key of a namespace in the range `[lo, hi)`, using the 64 random bits in
     `draw`. A `hi` of None means no upper bound.
 
-    The key may be expired, so the caller should only start a scan from it.
-
-    Result: a `ScanResult` without entries, whose `next_key` is the stored key and whose `count` is the number of the
-    namespace's stored keys, or 0 if none is in the range.
+    Result: a `PickKeyResult`.
     """
 
     draw: int
@@ -181,16 +175,16 @@ class PickKey(Operation):
     lo: bytes = b""
     hi: bytes | None = None
 
-    def read(self, table: KeyTable) -> ScanResult:
+    def read(self, table: KeyTable) -> PickKeyResult:
         """Picks the random key from `table`. Raises: `Corruption`."""
         used = table.usage.get(self.namespace)
         prefix = data_prefix(self.namespace)
         lo, hi = stored_range(self.lo, self.hi)
         begin, end = prefix + lo, data_prefix(self.namespace + 1) if hi is None else prefix + hi
         if used is None or not table.fingerprints.checked_keys(begin, end, 1):
-            return ScanResult(table.revision)
+            return PickKeyResult(table.revision, b"", 0)
         key = table.fingerprints.pick_random(begin, end, self.draw)
-        return ScanResult(table.revision, [], used.keys, True, key[DATA_PREFIX_BYTES:])
+        return PickKeyResult(table.revision, key[DATA_PREFIX_BYTES:], used.keys)
 
     @staticmethod
     def writes() -> bool:

@@ -15,7 +15,14 @@ from raftcache.statemachine import scan
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes import fingerprints
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import SYSTEM_NAMESPACE, DeleteMany, PickKey, Put, PutMany, ScanResult
+from raftcache.statemachine.operations import (
+    SYSTEM_NAMESPACE,
+    DeleteMany,
+    PickKey,
+    PickKeyResult,
+    Put,
+    PutMany,
+)
 from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.caller import Caller, keys_in, pages_of
@@ -169,7 +176,7 @@ def test_a_shard_picks_every_key_of_the_namespace_and_no_other(
     shard.run(PutMany(keys, keys), Put(b"other", b"", namespace=SYSTEM_NAMESPACE))
     shard.reload()
     picks = [shard.machine.read(PickKey(random.getrandbits(64)), SHARD_WIDE) for _ in range(2000)]
-    assert set(keys) == {pick.next_key for pick in picks if isinstance(pick, ScanResult)}
+    assert set(keys) == {pick.stored_key for pick in picks if isinstance(pick, PickKeyResult)}
 
 
 @pytest.mark.interpreted

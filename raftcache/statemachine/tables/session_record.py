@@ -1,0 +1,22 @@
+"""The format of a client session's stored record. Replicas hash these bytes, so a test pins them."""
+
+from typing import Final
+
+from raftcache.formats import U32, U64, Packed, Unsigned, Unsigned32, VersionedFormat
+from raftcache.ids import Index, UserId
+
+SESSION_VERSION: Final = 3
+
+
+class SessionRecord(Packed):
+    """The fields of a `ShardSession` that are stored. Its id is in the record's key."""
+
+    owner: Unsigned32[UserId]
+    first_unacked: U64
+    used_index: Unsigned[Index]
+    used_position: U32
+    replies: dict[U64, bytes | U64]
+    """The cached replies in log order, which decoding keeps."""
+
+
+SESSION_RECORD: Final = VersionedFormat("a session record", SessionRecord, version=SESSION_VERSION)
