@@ -32,14 +32,13 @@ from raftcache.gateway.redis.execution.command_table import (
     slots_of,
 )
 from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, arguments_at_once, run_at_once
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, arguments_at_once, array_in_steps, run_at_once
 from raftcache.gateway.redis.execution.slot_sizes import check_multi_slot_write
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
     CommandError,
     EncodedReply,
-    array,
     encode,
     is_error,
     keyword,
@@ -467,7 +466,7 @@ class RedisClient(ClientState):
             size += len(parts[-1])
             check_reply_bytes(size, self.env.gateway.limits.batch_reply_bytes_max)
             yield
-        return EncodedReply(array(parts))
+        return (yield from array_in_steps(parts))
 
     # --- Replies ------------------------------------------------------------------------------------------------------
 
