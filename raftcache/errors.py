@@ -355,6 +355,12 @@ class NodeOverloaded(Overloaded):
     case = "NODE_OVERLOADED"
 
 
+class WrongPort(Unavailable):
+    """A client's endpoint replies in the Redis protocol, so no retry can help there."""
+
+    case = "WRONG_PORT"
+
+
 class WrongNode(IdentityMismatch):
     """Another node than the expected one listens at a peer's address."""
 

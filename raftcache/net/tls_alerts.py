@@ -80,6 +80,17 @@ def sending_alert(connected: socket.socket) -> Iterator[None]:
             raise
 
 
+def is_certificate_refused(error: BaseException) -> bool:
+    """Returns whether a connection has failed because one side does not accept the other's certificate."""
+    alert = _alert_name(error)
+    return isinstance(error, ssl.SSLCertVerificationError) or "certificate" in alert or alert == "unknown ca"
+
+
+def _alert_name(error: BaseException) -> str:
+    """Returns the TLS alert that OpenSSL reports in `error`, in words, or "" if there is none."""
+    return (getattr(error, "reason", None) or "").lower().partition("_alert_")[2].replace("_", " ")
+
+
 def describe_dial_error(error: BaseException, *, us: str, them: str) -> str:
     """Returns an explanation, for an operator, of why dialing or the TLS handshake failed. It is empty if the error has
     no text.
@@ -88,9 +99,8 @@ def describe_dial_error(error: BaseException, *, us: str, them: str) -> str:
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{us} does not trust {them}'s certificate: {error.verify_message}"
-    alert = (getattr(error, "reason", None) or "").lower().partition("_alert_")[2].replace("_", " ")
-    if "certificate" in alert or alert == "unknown ca":
-        return f"{them} refuses {us}'s certificate: {alert}"
+    if is_certificate_refused(error):
+        return f"{them} refuses {us}'s certificate: {_alert_name(error)}"
     if getattr(error, "reason", None) in NOT_TLS:
         return f"{them} does not speak TLS on that port"
     if isinstance(error, ConnectionRefusedError):

@@ -41,14 +41,6 @@ from raftcache.v1 import types_pb2
 DOMAIN = "raftcache"
 """The `domain` of the `google.rpc.ErrorInfo` that raftcache's nodes attach to their errors."""
 
-REDIS_PORT = "this is a Redis port; use the node's gRPC port (listen.client, by default 7400)"
-"""The reason why a connection has ended whose other end replied in the Redis protocol."""
-
-_CERTIFICATE_REFUSED = "'s certificate: "
-"""The text by which a connection error is recognized as a refused certificate, on either side. `raftcache.net` writes
-it.
-"""
-
 _ALSO_RETRYABLE = frozenset(
     {
         # Definite. The attempt's timeout may have been shorter than the time that the call has left.
@@ -120,15 +112,13 @@ def failure_from_status(endpoint: str, code: int, message: str, details: bytes) 
     return CallFailure(OutcomeUnknown(f"no response: {name}: {said}"), definite=False, retryable=True, unreachable=True)
 
 
-def never_sent(endpoint: str, why: str) -> CallFailure:
+def never_sent(endpoint: str, why: str, error_class: type[RaftCacheError] = Unavailable) -> CallFailure:
     """Returns the failure of a request that certainly had no effect, because it had no connection, or its connection
     broke before any byte of it was sent.
 
-    The error is `Unauthenticated` if one side has refused the other's certificate. Another endpoint may still accept
-    it.
+    It is retryable whatever its class, because another endpoint may accept a certificate that this one refuses.
     """
-    kind = Unauthenticated if _CERTIFICATE_REFUSED in why else Unavailable
-    error = kind(f"cannot connect: {endpoint}: {why}")
+    error = error_class(f"cannot connect: {endpoint}: {why}")
     return CallFailure(error, definite=True, retryable=True, unreachable=True)
 
 

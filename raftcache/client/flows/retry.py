@@ -22,7 +22,7 @@ from typing import Literal, Protocol
 
 from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.circuit_breaker import CircuitBreaker
-from raftcache.client.flows.failure import REDIS_PORT, CallFailure
+from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.flows.tracing import ClientTracer
@@ -46,6 +46,7 @@ from raftcache.errors import (
     SessionExpired,
     Unauthenticated,
     Unavailable,
+    WrongPort,
     WrongShard,
 )
 
@@ -333,8 +334,7 @@ class RetryState:
 
     def _has_only_redis_ports(self) -> bool:
         """Returns whether every endpoint of the client has replied in the Redis protocol, so that no retry can help."""
-        causes = self._causes
-        return all(each in causes and REDIS_PORT in causes[each].message for each in self._core.options.endpoints)
+        return all(isinstance(self._causes.get(each), WrongPort) for each in self._core.options.endpoints)
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
         """Returns the error to report for `failure`. If the attempt had too little time to connect, that is the

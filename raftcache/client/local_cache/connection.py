@@ -22,6 +22,7 @@ from raftcache.client.transport.http2.blocking_connection import (
     open_connection,
     poll_sockets,
 )
+from raftcache.client.transport.http2.reconnect import DialFailure
 from raftcache.client.transport.http2.stream_state import StreamState
 from raftcache.client.transport.http2.tls import ReloadableTls
 from raftcache.errors import ConfigError, Overloaded, PermissionDenied, Unauthenticated
@@ -139,6 +140,8 @@ class CacheConnection:
         stream = _PolledStream(self._endpoint, f"{SERVICE}/Cache", core.routes.cluster, core.authorization.current())
         tls = None if core.options.tls is None else ReloadableTls(core.options.tls)
         connection = open_connection(self._endpoint, tls, core.clock, failed_before=self._failures)
+        if isinstance(connection, DialFailure):
+            raise ConnectionError(connection.message)
         try:
             connection.open(stream)
             with self._lock:

@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.client.flows.failure import attempt_timed_out, client_closed, never_sent
+from raftcache.client.flows.failure import attempt_timed_out, client_closed
 from raftcache.client.model.options import Tls
 from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.asyncio_connection import AsyncioConnection
@@ -98,10 +98,10 @@ class Http2Channel:
                     connection.start_call(call)
                     return
         if not self._connections and self._dialling is None and not self._history.may_dial(self.clock.monotonic_ns()):
-            call.fail(never_sent(call.endpoint, self._history.last_error))
+            call.fail(self._history.last_error.call_failure(call.endpoint))
             return
         if self._history.unresponsive and call.can_fail_over and not self._connections:
-            call.fail(never_sent(call.endpoint, reconnect.UNRESPONSIVE))
+            call.fail(reconnect.UNRESPONSIVE.call_failure(call.endpoint))
             self._dial()
             return
         self.deadlines.add(call)
@@ -208,8 +208,7 @@ class Http2Channel:
         except (OSError, ValueError, OverflowError) as error:
             # `TimeoutError`, `ssl.SSLError` and failures to resolve a name are all `OSError`s. The other two come from
             # malformed addresses.
-            why = reconnect.describe_dial_error(error, connected=connection is not None)
-            self._on_failed(why, timed_out=isinstance(error, TimeoutError))
+            self._on_failed(reconnect.explain_dial_error(error, connection))
             return
         finally:
             self._dialling = None
@@ -218,7 +217,7 @@ class Http2Channel:
             if connection is not None and (not connection.ready.done() or connection.ready.exception() is not None):
                 connection.abort()
         if connection.disconnected.done() or connection.http2.draining:
-            self._on_failed("the node closed the connection at once")
+            self._on_failed(reconnect.DialFailure("the node closed the connection at once"))
             return
         self._history.on_connected()
         self._connections.append(connection)
@@ -226,14 +225,14 @@ class Http2Channel:
         if self._waiting:
             self._dial()
 
-    def _on_failed(self, why: str, *, timed_out: bool = False) -> None:
+    def _on_failed(self, why: reconnect.DialFailure) -> None:
         """Records a failed attempt to connect, and fails the waiting calls if there is no other connection."""
-        self._history.on_failed(why, self.clock.monotonic_ns(), timed_out=timed_out)
+        self._history.on_failed(why, self.clock.monotonic_ns())
         # Existing connections will have free streams for the waiting calls.
         if not self._connections:
             self._fail_waiting(why)
 
-    def _fail_waiting(self, why: str | None, *, failover_only: bool = False) -> None:
+    def _fail_waiting(self, why: reconnect.DialFailure | None, *, failover_only: bool = False) -> None:
         """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
 
         With `failover_only`, it fails only the calls that can go to another endpoint.
@@ -243,7 +242,7 @@ class Http2Channel:
             if failover_only and not call.can_fail_over:
                 self._waiting.append(call)
             elif not call.done:
-                call.fail(client_closed(sent=False) if why is None else never_sent(call.endpoint, why))
+                call.fail(client_closed(sent=False) if why is None else why.call_failure(call.endpoint))
 
 
 class Http2Channels:

@@ -15,7 +15,7 @@ from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2.connection_state import ConnectionState
 from raftcache.client.transport.http2.deadlines import DeadlineTimer
 from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.client.transport.http2.tls import describe_connection_error
+from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
 from raftcache.clock import NS_PER_SECOND, Clock
 
 KEEPALIVE_SECONDS: Final = 20.0
@@ -171,7 +171,8 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
-        self.end((describe_connection_error(exc) if exc is not None else "") or "the connection was closed")
+        why = describe_connection_error(exc) if exc is not None else ""
+        self.end(why or "the connection was closed", error_class_of(exc))
         if not self.ready.done():
             self.ready.set_exception(ConnectionError(self.ended))
             self.ready.exception()  # Marks the exception as retrieved, in case nobody waits.

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.connection_state import ConnectionState
 from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, interleave_families
 
 if TYPE_CHECKING:
@@ -108,12 +109,12 @@ class BlockingConnection(ConnectionState):
             self.close(self.ended)
         return not self.closed
 
-    def close(self, why: str) -> None:
+    def close(self, why: str, error_class: type[RaftCacheError] = Unavailable) -> None:
         """Closes the socket. Calls on the connection fail with the reason `why`. May be called again."""
         if not self.closed:
             self.interrupt(why)
             self.closed = True
-            self.end(self._interrupted)
+            self.end(self._interrupted, error_class)
         if not self.polled:
             self.socket.close()
 
@@ -127,9 +128,9 @@ class BlockingConnection(ConnectionState):
 
     def _fail(self, error: OSError) -> None:
         """Closes the connection because of a socket error."""
-        from raftcache.client.transport.http2.tls import describe_connection_error
+        from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
 
-        self.close(describe_connection_error(error) or "the connection was closed")
+        self.close(describe_connection_error(error) or "the connection was closed", error_class_of(error))
 
     def _is_usable(self) -> bool:
         """Returns whether the socket may be used: the connection is not closed, and was not inherited through a
@@ -168,11 +169,11 @@ def open_connection(
     on_silent: Callable[[BlockingConnection], None] = lambda _: None,
     *,
     failed_before: int = 0,
-) -> BlockingConnection:
+) -> BlockingConnection | reconnect.DialFailure:
     """Connects to the node at `endpoint`, and returns an HTTP/2 connection that is ready for calls. `on_silent` is called
     if it later misses a PING. `failed_before` is the number of earlier attempts that have failed.
 
-    Raises: `TimeoutError` after `CONNECT_SECONDS`; `ConnectionError`. Their messages are for an operator.
+    A failure is returned, at the latest after `CONNECT_SECONDS`.
     """
     seconds_left, connection, tls = _countdown(clock, reconnect.CONNECT_SECONDS), None, None
     try:
@@ -183,14 +184,14 @@ def open_connection(
         connection = BlockingConnection(endpoint, connected, clock, on_silent, tls=tls is not None)
         _await_settings(connection, seconds_left)
     except (OSError, ValueError, OverflowError) as error:
-        why = reconnect.describe_dial_error(error, connected=connection is not None)
+        failure = reconnect.explain_dial_error(error, connection)
         if connection is not None:
-            connection.close(why)
-        raise (TimeoutError if isinstance(error, TimeoutError) else ConnectionError)(why) from error
+            connection.close(failure.message)
+        return failure
     if not connection.http2.streams_available:
         why = "the node closed the connection at once"
         connection.close(why)
-        raise ConnectionError(why)
+        return reconnect.DialFailure(why)
     return connection
 
 

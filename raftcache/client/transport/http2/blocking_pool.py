@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftcache.client.flows.failure import client_closed, never_sent
+from raftcache.client.flows.failure import client_closed
 from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.blocking_connection import (
@@ -334,40 +334,35 @@ class BlockingPool:
             if seconds >= 2 * reconnect.CONNECT_SECONDS:
                 # The thread enforces its own timeout, except in the DNS resolver, which can hang for half a minute.
                 self._dialling_ns = None
-                history.on_failed("the host name was not resolved in time", now_ns, timed_out=True)
+                history.on_failed(
+                    reconnect.DialFailure("the host name was not resolved in time", timed_out=True), now_ns
+                )
         elif history.may_dial(now_ns) and not self._context.closed and self._open_connections() < CONNECTIONS_MAX:
             self._dialling_ns = now_ns
             if not self._start_thread(lambda: self._dial(now_ns)):
                 self._dialling_ns = None
-                history.on_failed("the system has no thread left", now_ns)
+                history.on_failed(reconnect.DialFailure("the system has no thread left"), now_ns)
 
     def _dial(self, began_ns: int) -> None:
         """Makes one attempt to connect, in a background thread. It adds the connection to the pool or records the
         failure.
         """
-        connection, why, timed_out = None, "", False
-        try:
-            connection = open_connection(
-                self._endpoint, self._context.tls, self._clock, self._on_silent, failed_before=self._history.failures
-            )
-        except OSError as error:
-            why = str(error)
-            timed_out = isinstance(error, TimeoutError)
+        outcome = open_connection(
+            self._endpoint, self._context.tls, self._clock, self._on_silent, failed_before=self._history.failures
+        )
         with self.lock:
-            current = self._dialling_ns == began_ns
-            if connection is not None and not current:
-                connection.close(why)
-            if not current:
+            if self._dialling_ns != began_ns:
+                if isinstance(outcome, BlockingConnection):
+                    outcome.close("nobody waits for the connection any more")
                 return
             self._dialling_ns = None
-            if why:
-                self._history.unresponsive = self._history.unresponsive or timed_out
-                self._history.on_failed(why, self._clock.monotonic_ns(), timed_out=timed_out)
-                self._dispatch()
-            else:
-                assert connection is not None, "the attempt has succeeded"
+            if isinstance(outcome, BlockingConnection):
                 self._history.on_connected()
-                self._make_idle(connection)
+                self._make_idle(outcome)
+            else:
+                self._history.unresponsive = self._history.unresponsive or outcome.timed_out
+                self._history.on_failed(outcome, self._clock.monotonic_ns())
+                self._dispatch()
 
     def _start_thread(self, work: Callable[[], None]) -> bool:
         """Runs `work` in a new daemon thread. Returns False if the system has no thread left, or the interpreter is
@@ -379,7 +374,7 @@ class BlockingPool:
             return False
         return True
 
-    def _fail_waiting(self, why: str | None, *, failover_only: bool = False) -> None:
+    def _fail_waiting(self, why: reconnect.DialFailure | None, *, failover_only: bool = False) -> None:
         """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
 
         With `failover_only`, it fails only the calls that can go to another endpoint.
@@ -392,4 +387,4 @@ class BlockingPool:
             if failover_only and not call.can_fail_over:
                 self._waiting.append(call)
             else:
-                call.fail(client_closed(sent=False) if why is None else never_sent(call.endpoint, why))
+                call.fail(client_closed(sent=False) if why is None else why.call_failure(call.endpoint))

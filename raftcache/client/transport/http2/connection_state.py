@@ -16,10 +16,11 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
-from raftcache.client.flows.failure import REDIS_PORT, never_sent, response_lost, stream_refused
+from raftcache.client.flows.failure import never_sent, response_lost, stream_refused
 from raftcache.client.model.options import PING_AFTER_SECONDS, PING_TIMEOUT_SECONDS
 from raftcache.client.transport.http2.exchange import STREAM_WINDOW, Exchange, request_shape
 from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.errors import RaftCacheError, Unavailable, WrongPort
 from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL, NO_ERROR
@@ -62,6 +63,8 @@ class ConnectionState:
         )
         self.ended = ""
         """The reason why the connection has ended; empty while it is open."""
+        self.error_class: type[RaftCacheError] = Unavailable
+        """The error of the calls that were never sent because the connection has ended."""
         self.silent = False
         """Whether the node has failed to acknowledge a PING in time, so that the connection takes no more calls."""
         self._last_written_stream_id = 0
@@ -134,11 +137,12 @@ class ConnectionState:
         self.http2.reset(call.stream, CANCEL)
         self.schedule_write()
 
-    def end(self, why: str) -> None:
+    def end(self, why: str, error_class: type[RaftCacheError] = Unavailable) -> None:
         """Ends the HTTP/2 connection: queues a GOAWAY frame and fails all calls on it. `why` is the reason in their
         errors, unless the connection had ended before.
         """
-        self.ended = self.ended or why
+        if not self.ended:
+            self.ended, self.error_class = why, error_class
         self._on_events(self.http2.end(NO_ERROR, ""))
 
     # --- Bytes --------------------------------------------------------------------------------------------------------
@@ -149,7 +153,7 @@ class ConnectionState:
             self.end("it speaks HTTP/1")
             return
         if not self.http2.settings_received and data.startswith((b"-ERR ", b"-NOAUTH ", b"-DENIED ")):
-            self.end(REDIS_PORT)
+            self.end("this is a Redis port; use the node's gRPC port (listen.client, by default 7400)", WrongPort)
             return
         self.last_received_ns = now_ns = self._clock.monotonic_ns()
         self.ping_deadline_ns, self._unconfirmed_bytes = None, 0
@@ -255,4 +259,6 @@ class ConnectionState:
         # A request that still waits to be written leaves with the next write, even after its stream has ended.
         may_leave = call.stream.id <= self._last_written_stream_id or self._is_usable()
         self.detach(call)
-        call.settle(response_lost(call.endpoint, why) if may_leave else never_sent(call.endpoint, why))
+        call.settle(
+            response_lost(call.endpoint, why) if may_leave else never_sent(call.endpoint, why, self.error_class)
+        )

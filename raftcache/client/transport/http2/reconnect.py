@@ -7,9 +7,13 @@ these rules.
   one before, as in RFC 8305.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
+from raftcache.client.flows.failure import CallFailure, never_sent
+from raftcache.client.transport.http2.connection_state import ConnectionState
 from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import RaftCacheError, Unauthenticated, Unavailable
 
 CONNECT_SECONDS: Final = 2.0
 """The timeout for the TCP connection, the TLS handshake and the node's first HTTP/2 SETTINGS together. One lost TCP
@@ -21,8 +25,23 @@ first SETTINGS."""
 RECONNECT_SECONDS_MIN: Final = 0.1
 RECONNECT_SECONDS_MAX: Final = 1.0
 """The longest backoff between two attempts to connect. A node that restarts is back in a second or two."""
-UNRESPONSIVE: Final = f"no connection within {FAILOVER_DELAY_SECONDS:g} s"
-"""The error message of calls that fail over to another endpoint instead of waiting for a slow connection."""
+
+
+@dataclass(frozen=True, slots=True)
+class DialFailure:
+    """Says why an attempt to connect has failed, and which error the calls get that have waited for it."""
+
+    message: str
+    error_class: type[RaftCacheError] = Unavailable
+    timed_out: bool = False
+
+    def call_failure(self, endpoint: str) -> CallFailure:
+        """Returns the failure of one call that has waited for the connection."""
+        return never_sent(endpoint, self.message, self.error_class)
+
+
+UNRESPONSIVE: Final = DialFailure(f"no connection within {FAILOVER_DELAY_SECONDS:g} s")
+"""The failure of calls that fail over to another endpoint instead of waiting for a slow connection."""
 
 
 class DialHistory:
@@ -31,8 +50,8 @@ class DialHistory:
     def __init__(self) -> None:
         self.failures = 0
         """The number of consecutive failed attempts to connect."""
-        self.last_error = ""
-        """The message that says why the last attempt to connect failed."""
+        self.last_error = DialFailure("")
+        """The reason why the last attempt to connect failed."""
         self.unresponsive = False
         """Whether the last attempt to connect took longer than `FAILOVER_DELAY_SECONDS`, or the last connection missed
         a PING.
@@ -47,26 +66,27 @@ class DialHistory:
         """Records a successful attempt to connect, which resets the backoff."""
         self.failures, self.unresponsive = 0, False
 
-    def on_failed(self, why: str, now_ns: int, *, timed_out: bool = False) -> None:
+    def on_failed(self, why: DialFailure, now_ns: int) -> None:
         """Records a failed attempt to connect, and starts the backoff."""
         self.failures += 1
         self.last_error = why
-        self.unresponsive = self.unresponsive and timed_out
+        self.unresponsive = self.unresponsive and why.timed_out
         seconds = min(RECONNECT_SECONDS_MIN * 2 ** min(self.failures - 1, 8), RECONNECT_SECONDS_MAX)
         self._next_ns = now_ns + int(seconds * NS_PER_SECOND)
 
 
-def describe_dial_error(error: Exception, *, connected: bool) -> str:
-    """Returns a message for an operator that says why an attempt to connect failed.
+def explain_dial_error(error: Exception, connection: ConnectionState | None) -> DialFailure:
+    """Returns why an attempt to connect has failed with `error`.
 
-    `connected` says that the socket was connected, and the failure came before the node's first SETTINGS frame.
+    There is a `connection` if the socket was connected, and the failure came before the node's first SETTINGS frame.
     """
     # Imported late: a command without TLS starts faster without them.
     import ssl
 
-    from raftcache.client.transport.http2.tls import describe_connection_error
+    from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
 
     why = "it does not respond" if isinstance(error, TimeoutError) else describe_connection_error(error)
-    if "certificate" not in why and (connected or isinstance(error, ssl.SSLError)):
+    error_class = error_class_of(error) if connection is None else connection.error_class
+    if error_class is not Unauthenticated and (connection is not None or isinstance(error, ssl.SSLError)):
         why += " (is that the client port, and do the TLS settings match?)"
-    return why
+    return DialFailure(why, error_class, timed_out=isinstance(error, TimeoutError))

@@ -8,8 +8,8 @@ import ssl
 from pathlib import Path
 
 from raftcache.client.model.options import Tls
-from raftcache.errors import ConfigError
-from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error
+from raftcache.errors import ConfigError, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error, is_certificate_refused
 
 
 class ReloadableTls:
@@ -75,6 +75,11 @@ def describe_connection_error(error: BaseException) -> str:
     was.
     """
     return describe_dial_error(error, us="this client", them="the node")
+
+
+def error_class_of(error: BaseException | None) -> type[RaftCacheError]:
+    """Returns the error of the calls that were never sent because their connection has failed with `error`."""
+    return Unauthenticated if error is not None and is_certificate_refused(error) else Unavailable
 
 
 def _file_version(path: str) -> tuple[int, int, int] | None:
