@@ -154,12 +154,13 @@ class CollectionWriter:
             # XSETID needs a stream, and only XADD creates one.
             create = [] if self._is_created else [[b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]]
             self._extend([*create, _state_command(key, part.stream)])
-        existed, _, renamed = self._commands.write([[b"EXISTS", key], ttl.command(key), [b"RENAME", key, part.key]])
+        commands = [[b"EXISTS", key], ttl.command(key), [b"RENAME", key, part.key]]
+        existed, _, rename_reply = self._commands.write(commands)
         if existed != 1:
             raise _vanished_error()
         # RENAME finds no key if the TTL has just run out.
-        if "no such key" not in str(renamed):
-            _check([renamed])
+        if "no such key" not in str(rename_reply):
+            _check([rename_reply])
             self.written += 1
         self._temporary = b""
 
