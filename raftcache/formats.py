@@ -46,6 +46,9 @@ LOCAL = "local"
 Local = Annotated[T, LOCAL]
 """A field that `DataclassFormat` leaves out, such as `Local[bytes]`."""
 
+_DECODE_ERRORS = (ValueError, RecursionError, MemoryError)
+"""What msgspec raises. A few bytes can announce endless nesting, or billions of items."""
+
 
 class Packed(Struct, array_like=True, forbid_unknown_fields=True):
     """A class that is encoded as the array of its fields, without their names. So their order is part of the format."""
@@ -81,10 +84,13 @@ class Format(Generic[T]):
         """Returns the value in `data`. Raises: the format's `error` unless `data` is exactly one valid value."""
         try:
             return self._decode(data)
-        except (ValueError, RecursionError, MemoryError) as cause:
-            # A few bytes can announce endless nesting, or billions of items.
-            why = "it is nested too deeply" if isinstance(cause, RecursionError) else str(cause) or "it is too large"
-            raise self.error(f"{self.what} is malformed: {why}") from cause
+        except _DECODE_ERRORS as cause:
+            raise self._malformed(cause) from cause
+
+    def _malformed(self, cause: Exception) -> Exception:
+        """Returns the format's error for a failure of msgspec."""
+        why = "it is nested too deeply" if isinstance(cause, RecursionError) else str(cause) or "it is too large"
+        return self.error(f"{self.what} is malformed: {why}")
 
 
 class VersionedFormat(Format[T]):
@@ -103,7 +109,10 @@ class VersionedFormat(Format[T]):
             if data[0] > self.version:
                 raise newer_version_error(self.what, found=data[0], known=self.version)
             raise self.error(f"{self.what} is malformed: it has version {data[0]}, not {self.version}")
-        return Format.decode(self, data[1:])
+        try:
+            return self._decode(data[1:])
+        except _DECODE_ERRORS as cause:
+            raise self._malformed(cause) from cause
 
 
 class JsonFormat(Format[T]):

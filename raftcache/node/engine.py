@@ -40,9 +40,8 @@ from raftcache.raft.messages import (
     Message,
     ReadIndexReply,
     ReadIndexRequest,
-    Ready,
-    data_bytes_of,
 )
+from raftcache.raft.ready import Ready, data_bytes_of
 from raftcache.shard.cache.clock_sync import ClockSync
 from raftcache.shard.cache.eviction import Evictor
 from raftcache.shard.cache.expiry import KeyExpirer
@@ -510,17 +509,17 @@ class Engine:
         """Sends one Raft message of `replica` to its recipient's node, or starts a snapshot transfer if the message
         asks for one.
         """
-        if isinstance(message, InstallSnapshot):
+        if type(message) is InstallSnapshot:
             self.snapshots.send(replica, message)
             return
-        if isinstance(message, ReadIndexReply):
+        if type(message) is ReadIndexReply:
             if replica.is_clock_synced:
                 message.time_ms = replica.clock.now_ms(self._clock.monotonic_ns())
         elif replica.staleness.unsure_after_pause:
             # The process was paused. This leader may be deposed and its commit index old, so it sends none.
-            if isinstance(message, Heartbeat):
+            if type(message) is Heartbeat:
                 message.caught_up = False
-            elif isinstance(message, AppendEntries):
+            elif type(message) is AppendEntries:
                 message.commit = Index(0)
         node = self.registry.node_of(message.to)
         if node is not None:
@@ -560,18 +559,18 @@ class Engine:
             if replica is None or replica.shard != shard or not self.registry.check_sender(message.from_, from_node):
                 self.misaddressed_messages += 1
                 continue
-            if replica.stopped or (message.to in self.log.backlogged and isinstance(message, AppendEntries)):
+            if replica.stopped or (message.to in self.log.backlogged and type(message) is AppendEntries):
                 continue
             if replica.is_quiesced:
-                if isinstance(message, HeartbeatReply) and message.term == replica.raft.term:
+                if type(message) is HeartbeatReply and message.term == replica.raft.term:
                     continue  # a late reply to the last heartbeat before it quiesced
                 replica.unquiesce()
-            elif isinstance(message, ReadIndexRequest):
+            elif type(message) is ReadIndexRequest:
                 replica.unquiesce()  # A group whose followers serve reads is not idle.
             try:
                 replica.raft.step(message, now_ns)
-                if (isinstance(message, AppendEntries) and message.commit) or (
-                    isinstance(message, Heartbeat) and message.caught_up
+                if (type(message) is AppendEntries and message.commit) or (
+                    type(message) is Heartbeat and message.caught_up
                 ):
                     if replica.raft.leader == message.from_:
                         replica.on_leader_commit(message.commit, message.term, now_ns)

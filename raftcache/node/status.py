@@ -7,8 +7,8 @@ from msgspec import Struct
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
-from raftcache.raft.messages import RaftRole
 from raftcache.raft.progress import FollowerHealth
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.replica import Replica

@@ -5,7 +5,8 @@ proposals, and takes from it a `Ready`: the entries to persist, the messages to 
 package does no I/O, reads no clock and is given its random numbers, so the same input always has the same output.
 
 - `core`: the `Raft` class, with elections, replication, reads, membership changes, leader transfer and snapshots.
-- `messages`: log entries, the messages between replicas, and `Ready`.
+- `messages`: log entries, and the messages between replicas.
+- `ready`: `Ready`, and the other outputs of the core.
 - `log`: the log as the core sees it, with the commit, durable and applied indexes.
 - `progress`: the leader's replication state and flow control for each follower.
 - `quorum`: majority arithmetic for commits and votes, also in joint configurations.
@@ -42,17 +43,13 @@ from raftcache.raft.messages import (
     AppendEntriesReply,
     Configuration,
     EntryKind,
-    HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
     LogEntry,
     Message,
-    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
-    ReadState,
-    Ready,
     RequestVote,
     SnapshotMeta,
     SnapshotRequest,
@@ -60,6 +57,7 @@ from raftcache.raft.messages import (
     VoteReply,
 )
 from raftcache.raft.progress import Inflights, Progress, ProgressState
+from raftcache.raft.ready import HardState, RaftRole, ReadState, Ready
 
 __all__ = [
     "AppendEntries",

@@ -89,6 +89,19 @@ def check(configuration: Configuration) -> None:
     assert voters or not (outgoing or learners), f"members but no voters: {configuration}"
 
 
+def find_defect(configuration: Configuration) -> str:
+    """Returns what is wrong with a configuration from a disk or a peer, or "" if nothing is."""
+    voting = len(configuration.voters) + len(configuration.voters_outgoing)
+    total = voting + len(configuration.learners) + len(configuration.learners_next)
+    if total > 2 * MEMBERS_MAX:
+        return f"it has {total} ids"
+    try:
+        check(configuration)
+    except AssertionError as error:
+        return str(error)
+    return ""
+
+
 def change_configuration(current: Configuration, change: ConfigurationChange) -> Configuration:
     """Returns the configuration that results from applying `change` to `current`. It is joint if more than one voter
     changes.
@@ -185,10 +198,8 @@ def decode_configuration(data: bytes) -> Configuration:
         parts.append(tuple(ids[:length]))
         ids = ids[length:]
     configuration = Configuration(*parts)
-    try:
-        check(configuration)
-    except AssertionError as error:
-        raise Corruption(f"an impossible configuration: {error}") from error
+    if defect := find_defect(configuration):
+        raise Corruption(f"an impossible configuration: {defect}")
     return configuration
 
 

@@ -66,26 +66,22 @@ from raftcache.raft.messages import (
     AppendEntriesReply,
     Configuration,
     EntryKind,
-    HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
     LogEntry,
     Message,
-    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
-    ReadState,
-    Ready,
     RequestVote,
     SnapshotRequest,
     TimeoutNow,
     VoteReply,
-    data_bytes_of,
 )
 from raftcache.raft.progress import FollowerHealth, Inflights, Progress, ProgressState
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.raft.reads import ForwardedReads, ReadQueue
+from raftcache.raft.ready import HardState, RaftRole, ReadState, Ready, data_bytes_of
 
 CLOCK_DRIFT_PERCENT_MAX = 10
 """The largest difference in speed between the clocks of two replicas that a leader lease tolerates, in percent. Real
@@ -489,31 +485,31 @@ class Raft:
         assert message.to == self.id, f"a message to {message.to} reached {self.id}"
         if message.term != self.term and not self._check_term(message):
             return
-        match message:  # hottest first
-            case AppendEntries():
-                self._on_append(message)
-            case AppendEntriesReply():
-                self._on_append_reply(message)
-            case Heartbeat():
-                self._on_heartbeat(message)
-            case HeartbeatReply():
-                self._on_heartbeat_reply(message)
-            case ReadIndexRequest():
-                self._on_read_index_request(message)
-            case ReadIndexReply():
-                self._on_read_index_reply(message)
-            case RequestVote():
-                self._on_request_vote(message)
-            case VoteReply():
-                self._on_vote_reply(message)
-            case TimeoutNow():
-                self._on_timeout_now(message)
-            case SnapshotRequest():
-                self._on_snapshot_request(message)
-            case InstallSnapshot():
-                self._on_install_snapshot(message)
-            case _:
-                assert_never(message)
+        # Hottest first. With msgspec classes, a `match` takes several times as long for each case that it passes.
+        if type(message) is AppendEntries:
+            self._on_append(message)
+        elif type(message) is AppendEntriesReply:
+            self._on_append_reply(message)
+        elif type(message) is Heartbeat:
+            self._on_heartbeat(message)
+        elif type(message) is HeartbeatReply:
+            self._on_heartbeat_reply(message)
+        elif type(message) is ReadIndexRequest:
+            self._on_read_index_request(message)
+        elif type(message) is ReadIndexReply:
+            self._on_read_index_reply(message)
+        elif type(message) is RequestVote:
+            self._on_request_vote(message)
+        elif type(message) is VoteReply:
+            self._on_vote_reply(message)
+        elif type(message) is TimeoutNow:
+            self._on_timeout_now(message)
+        elif type(message) is SnapshotRequest:
+            self._on_snapshot_request(message)
+        elif type(message) is InstallSnapshot:
+            self._on_install_snapshot(message)
+        else:
+            assert_never(message)
 
     def propose(self, data: bytes) -> tuple[Term, Index]:
         """Appends one entry of commands to the leader's log, and returns the term and index that it will have if it

@@ -24,7 +24,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import LogEntry, SnapshotMeta, data_bytes_of
+from raftcache.raft.messages import LogEntry, SnapshotMeta
+from raftcache.raft.ready import data_bytes_of
 
 RECENT_BYTES_MAX = 16 << 20
 """The most bytes of entries to keep in memory when they are durable but not yet handed out for apply. Beyond it they

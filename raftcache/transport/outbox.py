@@ -21,18 +21,15 @@ from collections import deque
 from raftcache.ids import ReplicaId, ShardId
 from raftcache.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
 from raftcache.transport.codec import (
-    HEARTBEAT_BYTES,
-    HEARTBEAT_REPLY_BYTES,
     SECTION_HEAD_BYTES,
+    encode_append,
     encode_head,
-    encode_heartbeat,
-    encode_heartbeat_reply,
     encode_message,
 )
 from raftcache.transport.frames import FRAME_BYTES_MAX, FrameType, FrameWriter
 
 URGENT_BYTES_MAX = 1 << 20
-"""The limit of queued votes, acknowledgements and read-index messages. At some 60 bytes each, that is 17,000 of them,
+"""The limit of queued votes, acknowledgements and read-index messages. At under 60 bytes each, that is 17,000 of them,
 or 16 for each of 1,024 shards.
 """
 BULK_BYTES_MAX = 32 << 20
@@ -45,10 +42,9 @@ QUANTUM_BYTES = 256 << 10
 """The bytes that the RPC queue or the bulk queue may write before the other one is served: 2 ms at 1 Gbit/s."""
 SECTION_BYTES_MAX = 96 << 10
 """Urgent messages and Appends share one frame up to this size. Beyond it they are separated, because a frame is handled
-only when all of it has arrived. The size holds the heartbeats *and* replies of 1,025 shards (80 KiB), and is below the
+only when all of it has arrived. The size holds the heartbeats *and* replies of 1,025 shards (about 50 KiB), and is below the
 smallest `limits.frame_bytes_max` (128 KiB).
 """
-assert SECTION_HEAD_BYTES + 1025 * (HEARTBEAT_BYTES + HEARTBEAT_REPLY_BYTES) < SECTION_BYTES_MAX
 
 
 class RpcFrame:
@@ -115,29 +111,35 @@ class Outbox:
         """Encodes and queues a Raft message. Returns False, and drops it, if its queue is full or it does not fit into
         a frame.
         """
-        if isinstance(message, Heartbeat):
-            self._heartbeats[shard, message.to] = encode_heartbeat(shard, message)
-            return True
-        if isinstance(message, HeartbeatReply):
-            self._heartbeat_replies[shard, message.to] = encode_heartbeat_reply(shard, message)
-            return True
-        buffers: list[bytes] = []
-        size = encode_message(shard, message, buffers)
-        if SECTION_HEAD_BYTES + size > self.frame_bytes_max:
-            self.messages_too_large += 1
+        if type(message) is AppendEntries:
+            return self._add_append(encode_append(shard, message))
+        encoded = encode_message(shard, message)
+        if type(message) is Heartbeat:
+            self._heartbeats[shard, message.to] = encoded
+        elif type(message) is HeartbeatReply:
+            self._heartbeat_replies[shard, message.to] = encoded
+        elif self._is_too_large(len(encoded)) or self._urgent_bytes + len(encoded) > URGENT_BYTES_MAX:
             return False
-        if isinstance(message, AppendEntries):
-            # An AppendEntries larger than the limit is still accepted into an empty queue: a limit must not stop progress.
-            if self._bulk and self._bulk_bytes + size > self._bulk_bytes_max:
-                return False
-            self._bulk.append((size, buffers))
-            self._bulk_bytes += size
-            return True
-        if self._urgent_bytes + size > URGENT_BYTES_MAX:
+        else:
+            self._urgent.append(encoded)
+            self._urgent_bytes += len(encoded)
+        return True
+
+    def _add_append(self, buffers: list[bytes]) -> bool:
+        """Queues an encoded AppendEntries, and returns whether there was room for it."""
+        size = _size_of(buffers)
+        # An AppendEntries larger than the limit is still accepted into an empty queue: a limit must not stop progress.
+        if self._is_too_large(size) or (self._bulk and self._bulk_bytes + size > self._bulk_bytes_max):
             return False
-        assert len(buffers) == 1, f"{type(message).__name__} is one record, not {len(buffers)}"
-        self._urgent += buffers
-        self._urgent_bytes += size
+        self._bulk.append((size, buffers))
+        self._bulk_bytes += size
+        return True
+
+    def _is_too_large(self, size: int) -> bool:
+        """Returns whether a message of `size` bytes fits into no frame, and counts it if so."""
+        if SECTION_HEAD_BYTES + size <= self.frame_bytes_max:
+            return False
+        self.messages_too_large += 1
         return True
 
     def add_control(self, frame_type: FrameType, payload: bytes) -> None:
@@ -192,8 +194,7 @@ class Outbox:
     @property
     def bytes_waiting(self) -> int:
         """The bytes of all queued Raft messages, requests and responses."""
-        urgent = self._urgent_bytes + HEARTBEAT_BYTES * len(self._heartbeats)
-        return urgent + HEARTBEAT_REPLY_BYTES * len(self._heartbeat_replies) + self._rpc_bytes + self._bulk_bytes
+        return _size_of(self._all_urgent()) + self._rpc_bytes + self._bulk_bytes
 
     @property
     def rpc_bytes_waiting(self) -> int:
@@ -219,41 +220,33 @@ class Outbox:
         """Moves all heartbeats and other urgent messages into `writer`. If everything is small, the Appends join them
         in the same frame, so a flush usually writes one frame.
         """
-        heartbeats, replies, urgent = self._heartbeats, self._heartbeat_replies, self._urgent
-        beats = HEARTBEAT_BYTES * len(heartbeats) + HEARTBEAT_REPLY_BYTES * len(replies)
-        everything = SECTION_HEAD_BYTES + beats + self._urgent_bytes + self._bulk_bytes
+        urgent = self._all_urgent()
+        self._heartbeats.clear()
+        self._heartbeat_replies.clear()
+        self._urgent, self._urgent_bytes = [], 0
+        everything = SECTION_HEAD_BYTES + _size_of(urgent) + self._bulk_bytes
         if everything <= SECTION_BYTES_MAX:
-            if everything > SECTION_HEAD_BYTES:
-                messages = urgent.copy()
+            if count := len(urgent) + len(self._bulk):
                 for _, buffers in self._bulk:
-                    messages += buffers
-                self._add_section(writer, messages, len(urgent) + len(self._bulk), everything)
-                urgent.clear()
+                    urgent += buffers
+                _add_section(writer, urgent, count, everything)
                 self._bulk.clear()
-                self._urgent_bytes = self._bulk_bytes = 0
+                self._bulk_bytes = 0
             return
-        if beats:
-            self._add_section(writer, [], 0, SECTION_HEAD_BYTES + beats)
         lo = 0
         while lo < len(urgent):
             hi, size = lo, SECTION_HEAD_BYTES
             while hi < len(urgent) and (hi == lo or size + len(urgent[hi]) <= SECTION_BYTES_MAX):
                 size += len(urgent[hi])
                 hi += 1
-            self._add_section(writer, urgent[lo:hi], hi - lo, size)
+            _add_section(writer, urgent[lo:hi], hi - lo, size)
             lo = hi
-        urgent.clear()
-        self._urgent_bytes = 0
 
-    def _add_section(self, writer: FrameWriter, messages: list[bytes], count: int, size: int) -> None:
-        """Adds one RAFT frame to `writer`, with all queued heartbeats and heartbeat replies, and with the `count`
-        messages whose buffers are `messages`. `size` is the payload's total size.
-        """
-        heartbeats, replies = self._heartbeats, self._heartbeat_replies
-        head = encode_head(heartbeats=len(heartbeats), heartbeat_replies=len(replies), messages=count)
-        writer.add(FrameType.RAFT, [head, *heartbeats.values(), *replies.values(), *messages], size)
-        heartbeats.clear()
-        replies.clear()
+    def _all_urgent(self) -> list[bytes]:
+        """Returns the queued heartbeats, heartbeat replies and other urgent messages, in this order."""
+        if self._heartbeats or self._heartbeat_replies:
+            return [*self._heartbeats.values(), *self._heartbeat_replies.values(), *self._urgent]
+        return self._urgent
 
     def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
         """Moves queued RPC frames into `writer` until it holds `size_wanted` bytes, and marks them as sent. Cancelled
@@ -282,5 +275,17 @@ class Outbox:
             size += message_bytes
             count += 1
             self._bulk_bytes -= message_bytes
-        # No heartbeat waits here any more: `_take_urgent` came before.
-        self._add_section(writer, messages, count, size)
+        _add_section(writer, messages, count, size)
+
+
+def _add_section(writer: FrameWriter, buffers: list[bytes], count: int, size: int) -> None:
+    """Adds a RAFT frame with the `count` messages in `buffers`. `size` includes the head of the section."""
+    writer.add(FrameType.RAFT, [encode_head(count), *buffers], size)
+
+
+def _size_of(buffers: list[bytes]) -> int:
+    """Returns the bytes of all buffers. Compiled, the loop is faster than `sum`."""
+    size = 0
+    for buffer in buffers:
+        size += len(buffer)
+    return size

@@ -2,7 +2,7 @@
 
     sender   -> HELLO (for a snapshot)
     receiver -> HELLO_REPLY, or REFUSE
-    sender   -> SNAPSHOT_BEGIN   the InstallSnapshot message, size u64, digest
+    sender   -> SNAPSHOT_BEGIN   a `SnapshotBegin`
     sender   -> SNAPSHOT_CHUNK*  bytes
     sender   -> SNAPSHOT_END     crc32c of all chunks u32
     receiver -> SNAPSHOT_RESULT  success u8, explanation        (a failure may come at any time)
@@ -19,18 +19,20 @@ Rules of this file:
 import asyncio
 import struct
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Annotated, Protocol, TypeVar
 
 from crc32c import crc32c
+from msgspec import Meta
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Overloaded, ProtocolError, RaftCacheError, Unavailable
+from raftcache.formats import U64, Format, Packed, Unsigned32
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.dial import dial, require_open
 from raftcache.net.tls import check_peer_certificate, describe_peer_error
 from raftcache.net.tls_alerts import sending_alert
 from raftcache.raft.messages import InstallSnapshot
-from raftcache.transport.codec import decode_message, encode_message
+from raftcache.transport.codec import check_snapshot
 from raftcache.transport.connection import (
     WRITE_BUFFER_HIGH_BYTES,
     WRITE_BUFFER_LOW_BYTES,
@@ -48,10 +50,6 @@ from raftcache.transport.handshake import (
 )
 from raftcache.transport.local_node import LocalNode, PeerSettings
 
-_SIZE = struct.Struct("<QB")
-"""The part of SNAPSHOT_BEGIN after the Raft message: the snapshot's size in bytes, and the length of the digest that
-follows.
-"""
 _CHECKSUM = struct.Struct("<I")
 READ_BYTES = 64 << 10
 
@@ -121,30 +119,19 @@ class BeginSnapshot(Protocol):
         ...
 
 
-def encode_begin(shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes) -> bytes:
-    """Returns the payload of the SNAPSHOT_BEGIN frame, which announces a transfer: the InstallSnapshot message, and the
-    snapshot's size in bytes and its digest.
-    """
-    assert len(digest) < 256, f"a digest of {len(digest)} bytes"
-    buffers: list[bytes] = []
-    encode_message(shard, message, buffers)
-    return b"".join([*buffers, _SIZE.pack(size, len(digest)), digest])
+class SnapshotBegin(Packed):
+    """The payload of the SNAPSHOT_BEGIN frame, which announces a transfer of `size` bytes."""
+
+    shard: Unsigned32[ShardId]
+    message: InstallSnapshot
+    size: U64
+    digest: Annotated[bytes, Meta(max_length=255)]
+
+    def __post_init__(self) -> None:
+        check_snapshot(self.message)
 
 
-def decode_begin(payload: bytes) -> tuple[ShardId, InstallSnapshot, int, bytes]:
-    """Returns the shard, the Raft message, the snapshot's size and its digest from a SNAPSHOT_BEGIN frame. Raises:
-    `ProtocolError` if it is malformed.
-    """
-    shard, message, position = decode_message(payload, 0)
-    if not isinstance(message, InstallSnapshot):
-        raise ProtocolError(f"a snapshot begins with a {type(message).__name__}")
-    if len(payload) < position + _SIZE.size:
-        raise ProtocolError("the beginning of a snapshot is cut")
-    size, digest_bytes = _SIZE.unpack_from(payload, position)
-    digest = payload[position + _SIZE.size :]
-    if len(digest) != digest_bytes:
-        raise ProtocolError(f"a snapshot's digest has {len(digest)} bytes, not {digest_bytes}")
-    return shard, message, size, digest
+SNAPSHOT_BEGIN = Format("the beginning of a snapshot", SnapshotBegin, ProtocolError)
 
 
 # --- Receiving ----------------------------------------------------------------------------------------------------
@@ -227,7 +214,8 @@ class SnapshotReceiver:
         """
         if self._sink is not None:
             raise ProtocolError(f"node {self.node} began a second snapshot on one connection")
-        shard, message, size, digest = decode_begin(payload)
+        begin = SNAPSHOT_BEGIN.decode(payload)
+        shard, message, size, digest = begin.shard, begin.message, begin.size, begin.digest
         try:
             self._sink = self._owner.begin(self, shard, message, size, digest)
         except RaftCacheError as error:
@@ -435,7 +423,8 @@ async def send_snapshot(
             reply = await frames.next_frame()
             on_handshake()
             frame_bytes_max = _check_handshake_frame(local, node, *reply)
-        _write(writer, FrameType.SNAPSHOT_BEGIN, encode_begin(shard, message, size=source.size, digest=source.digest))
+        begin = SnapshotBegin(shard, message, source.size, source.digest)
+        _write(writer, FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(begin))
         async with asyncio.TaskGroup() as group:
             # The receiver may refuse at any time. If either the sending or the waiting fails, both end.
             result = group.create_task(_await_result(frames), name=f"snapshot-result-{shard}")

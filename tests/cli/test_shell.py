@@ -35,7 +35,12 @@ def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
     assert ExitCode.NOT_FOUND == result.exit_code
     assert 2 == result.stdout.count(f"cluster {CLUSTER}: healthy")
     assert "slot 2780, shard 1" in result.stdout
-    for text in ("Did you mean `raftcache put`?", "Missing argument 'VALUE'", "no closing quotation", "has no node 'nobody'"):
+    for text in (
+        "Did you mean `raftcache put`?",
+        "Missing argument 'VALUE'",
+        "no closing quotation",
+        "has no node 'nobody'",
+    ):
         assert text in result.stderr, text
     assert connect.shell_clients is None, "the next command has its own"
 

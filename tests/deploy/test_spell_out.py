@@ -66,7 +66,6 @@ def test_the_messages_of_the_hot_path_are_among_them() -> None:
         "KeyEntry",
         "GrpcCall",
         "HeadersReceived",
-        "AppendEntries",
         "Ready",
     } <= names
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.ids import NodeId, ShardId
-from raftcache.raft.messages import RaftRole
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request
 from raftcache.shard.settings import MS, EngineSettings

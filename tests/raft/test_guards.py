@@ -20,7 +20,8 @@ import pytest
 
 import raftcache.raft.core as core
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendEntries, Heartbeat, RaftRole, VoteReply
+from raftcache.raft.messages import AppendEntries, Heartbeat, VoteReply
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft import cluster as cluster_module
 
 RAFT = Path(core.__file__).parent

@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
-from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, RaftRole
+from raftcache.raft.messages import Configuration, EntryKind, LogEntry
+from raftcache.raft.ready import HardState, RaftRole
 from tests.framework.raft.cluster import entry, ids
 from tests.framework.raft.invariants import (
     GROUP_INVARIANTS,

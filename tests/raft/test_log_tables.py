@@ -9,9 +9,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.log import RaftLog
-from raftcache.raft.messages import Configuration, HardState, SnapshotMeta
+from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.raft.progress import Inflights, Progress, ProgressState
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
+from raftcache.raft.ready import HardState
 from tests.framework.properties import scaled
 from tests.framework.raft.cluster import Checkpoint, Image, MemoryLog, entry, ids
 from tests.framework.raft.invariants import is_quorum

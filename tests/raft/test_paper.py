@@ -17,10 +17,10 @@ from raftcache.raft.messages import (
     HeartbeatReply,
     LogEntry,
     Message,
-    RaftRole,
     RequestVote,
     VoteReply,
 )
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import BOOT_INDEX, ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

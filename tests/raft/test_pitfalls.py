@@ -21,17 +21,16 @@ from raftcache.raft.messages import (
     AppendEntriesReply,
     Configuration,
     EntryKind,
-    HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
     LogEntry,
-    RaftRole,
     ReadIndexReply,
     RequestVote,
     TimeoutNow,
     VoteReply,
 )
+from raftcache.raft.ready import HardState, RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, entry, ids, only
 from tests.framework.raft.invariants import InvariantViolated
 from tests.framework.settings import raft_config

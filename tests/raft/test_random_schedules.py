@@ -16,7 +16,8 @@ import pytest
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange, members_of
-from raftcache.raft.messages import InstallSnapshot, RaftRole
+from raftcache.raft.messages import InstallSnapshot
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import Cluster, Shell, ids
 
 SEEDS = 40

@@ -56,17 +56,15 @@ from raftcache.raft.messages import (
     AppendEntriesReply,
     Configuration,
     EntryKind,
-    HardState,
     Heartbeat,
     LogEntry,
-    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
-    Ready,
     RequestVote,
 )
 from raftcache.raft.progress import Progress, ProgressState
 from raftcache.raft.quorum import joint_index, majority_of
+from raftcache.raft.ready import HardState, RaftRole, Ready
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.cache.eviction import Evictor
 from raftcache.shard.client_cache import cached_slots, recall_gate
@@ -809,7 +807,7 @@ def read_index_commits_any_entry(patch: Patches) -> None:
 @_bug("a follower judges expiry by the time of its last entry", "Redis before 3.2: replicas", "ttl")
 def follower_reads_by_log_time(patch: Patches) -> None:
     def on_reply(self: Raft, message: ReadIndexReply) -> None:
-        original(self, replace(message, time_ms=1))
+        original(self, msgspec.structs.replace(message, time_ms=1))
 
     original = patch.set(Raft, "_on_read_index_reply", on_reply)
 

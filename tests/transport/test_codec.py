@@ -8,8 +8,20 @@ from hypothesis import strategies as st
 
 from raftcache.errors import ProtocolError, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
-from raftcache.raft.messages import AppendEntries, EntryKind, Heartbeat, HeartbeatReply, LogEntry, Message, TimeoutNow
-from raftcache.transport.codec import SECTION_VERSION, decode_section, encode_head, encode_message
+from raftcache.raft.messages import (
+    SECTION,
+    AppendEntries,
+    Configuration,
+    EntryKind,
+    Heartbeat,
+    HeartbeatReply,
+    InstallSnapshot,
+    LogEntry,
+    Message,
+    SnapshotMeta,
+    TimeoutNow,
+)
+from raftcache.transport.codec import decode_section, encode_append, encode_head
 from tests.framework.network.message_strategies import MESSAGES, sections, shards
 from tests.framework.network.raft_messages import section as encode
 
@@ -48,17 +60,33 @@ def test_entry_data_goes_into_the_frame_by_reference() -> None:
     data = bytes(1 << 16)
     entry = LogEntry(Term(1), Index(8), EntryKind.COMMANDS, data)
     message = AppendEntries(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
-    buffers: list[bytes] = []
-    encode_message(ShardId(1), message, buffers)
-    assert any(buffer is data for buffer in buffers)
+    message.entries.append(LogEntry(Term(300), Index(9), EntryKind.EMPTY, b""))
+    assert any(buffer is data for buffer in encode_append(ShardId(1), message))
+    assert [(1, message)] == decode_section(encode((ShardId(1), message)))
 
 
 def test_append_with_a_gap_is_a_bug() -> None:
-    """Encoding an append whose entries do not follow `previous_index` is a bug, because indexes are not on the wire."""
+    """Encoding an append whose entries do not follow `previous_index` is a bug."""
     entry = LogEntry(Term(1), Index(9), EntryKind.COMMANDS, b"")
     message = AppendEntries(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
-    with pytest.raises(AssertionError, match="append after 7 starts at 9"):
+    with pytest.raises(AssertionError, match="append after 7 has a gap"):
         encode((ShardId(1), message))
+
+
+@pytest.mark.parametrize(
+    ("message", "why"),
+    [
+        (AppendEntries(1, 2, 1, 7, 1, 7, [LogEntry(1, index, EntryKind.EMPTY, b"") for index in (8, 8, 10)]), "gap"),
+        (AppendEntries(1, 2, 1, 7, 1, 7, [LogEntry(1, 8, 3, b"")]), "enum"),
+        (TimeoutNow(1, 2, -1), ">= 0"),
+        (InstallSnapshot(1, 2, 1, SnapshotMeta(1, 1, Configuration((2, 1)))), "ascending"),
+        (InstallSnapshot(1, 2, 1, SnapshotMeta(1, 1, Configuration(tuple(range(1, 2050))))), "2049 ids"),
+    ],
+)
+def test_impossible_message_is_refused(message: Message, why: str) -> None:
+    """What the Raft core takes for granted is checked when a message arrives."""
+    with pytest.raises(ProtocolError, match=why):
+        decode_section(SECTION.encode([(ShardId(1), message)]))
 
 
 @given(sections, st.data())
@@ -81,7 +109,7 @@ def test_trailing_bytes_are_refused(section: list[tuple[ShardId, Message]], more
 def test_damaged_section_decodes_to_something_or_is_refused(
     section: list[tuple[ShardId, Message]], data: st.DataObject
 ) -> None:
-    """Whatever is flipped, only the declared errors come out, and what decodes encodes to the same bytes again."""
+    """Whatever is flipped, only the declared errors come out, and what decodes survives another round trip."""
     encoded = bytearray(encode(*section))
     for _ in range(data.draw(st.integers(1, 4))):
         encoded[data.draw(st.integers(0, len(encoded) - 1))] = data.draw(st.integers(0, 255))
@@ -89,31 +117,26 @@ def test_damaged_section_decodes_to_something_or_is_refused(
         decoded = decode_section(bytes(encoded))
     except (ProtocolError, UnsupportedVersion):
         return
-    assert encode(*decoded) == bytes(encoded)
+    assert sorted(decoded, key=wire_order) == decode_section(encode(*decoded))
 
 
 @given(st.binary(max_size=300))
 def test_noise_is_refused(noise: bytes) -> None:
     """Random bytes raise the declared errors and nothing else."""
     try:
-        decode_section(bytes([SECTION_VERSION]) + noise)
+        decode_section(bytes([SECTION.version]) + noise)
     except (ProtocolError, UnsupportedVersion):
         pass
 
 
 def test_count_without_bytes_allocates_nothing() -> None:
     """A head that announces four billion messages is refused at the first one that is not there."""
-    for head in (
-        encode_head(heartbeats=2**32 - 1, heartbeat_replies=0, messages=0),
-        encode_head(heartbeats=0, heartbeat_replies=2**32 - 1, messages=0),
-        encode_head(heartbeats=0, heartbeat_replies=0, messages=2**32 - 1),
-    ):
-        with pytest.raises(ProtocolError):
-            decode_section(head)
+    with pytest.raises(ProtocolError):
+        decode_section(encode_head(2**32 - 1))
 
 
 def test_newer_section_is_refused_with_both_versions() -> None:
     """A section of a newer format raises `UnsupportedVersion`, which names both versions."""
     encoded = encode((ShardId(1), TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3))))
-    with pytest.raises(UnsupportedVersion, match="format 2; this release reads up to 1"):
-        decode_section(bytes([SECTION_VERSION + 1]) + encoded[1:])
+    with pytest.raises(UnsupportedVersion, match="version 3, and this release knows versions up to 2"):
+        decode_section(bytes([SECTION.version + 1]) + encoded[1:])

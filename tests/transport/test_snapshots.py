@@ -15,11 +15,10 @@ from hypothesis import strategies as st
 from raftcache.errors import ProtocolError, RaftCacheError, UnsupportedVersion
 from raftcache.ids import NodeId, ReplicaId, ShardId, Term
 from raftcache.net import dial
-from raftcache.raft.messages import InstallSnapshot, TimeoutNow
-from raftcache.transport.codec import encode_message
+from raftcache.raft.messages import Configuration, InstallSnapshot, TimeoutNow
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import ConnectionPurpose
-from raftcache.transport.snapshots import decode_begin, encode_begin
+from raftcache.transport.snapshots import SNAPSHOT_BEGIN, SnapshotBegin
 from tests.framework.network.message_strategies import install_snapshots, shards, u64
 from tests.framework.network.peers import FAST, ManualPeer, Node, Rig, heartbeat, listen_manually, manual_identity, rig
 from tests.framework.network.snapshots import CHUNK_BYTES, SHARD, TWO, Receiver, Source, offer, transfer
@@ -152,7 +151,7 @@ async def test_sender_that_dies_midway_leaves_nothing() -> None:
         two = await net.node(2, begin_snapshot=receiver.begin)
         peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
-        peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
+        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100, digest=b"")))
         peer.write(FrameType.SNAPSHOT_CHUNK, bytes(60))
         await receiver.until(lambda: bool(receiver.sinks) and len(receiver.sinks[0].data) == 60)
         peer.cut()
@@ -225,7 +224,7 @@ async def test_sender_that_goes_silent_is_cut_off() -> None:
         two = await net.node(2, replace(FAST, snapshot_stall_ms=50), begin_snapshot=receiver.begin)
         peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
-        peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
+        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100, digest=b"")))
         assert await peer.read_to_the_end() == []
         assert receiver.sinks[0].aborts == 1
 
@@ -239,18 +238,18 @@ GOOD_END = (0).to_bytes(4, "little")
         [(FrameType.SNAPSHOT_CHUNK, b"x")],
         [(FrameType.SNAPSHOT_END, GOOD_END)],
         [(FrameType.SNAPSHOT_BEGIN, b"x")],
-        [(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=9, digest=b""))] * 2,
+        [(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9, digest=b"")))] * 2,
         [
-            (FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=9, digest=b"")),
+            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9, digest=b""))),
             (FrameType.SNAPSHOT_CHUNK, bytes(10)),
         ],
         [
-            (FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=9, digest=b"")),
+            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9, digest=b""))),
             (FrameType.SNAPSHOT_CHUNK, bytes(8)),
             (FrameType.SNAPSHOT_END, GOOD_END),
         ],
         [
-            (FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=0, digest=b"")),
+            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=0, digest=b""))),
             (FrameType.SNAPSHOT_END, b""),
         ],
         [(FrameType.RAFT, b"")],
@@ -278,7 +277,7 @@ async def test_wrong_total_checksum_is_refused() -> None:
         two = await net.node(2, begin_snapshot=receiver.begin)
         peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
-        peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=3, digest=b""))
+        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=3, digest=b"")))
         peer.write(FrameType.SNAPSHOT_CHUNK, b"abc")
         peer.write(FrameType.SNAPSHOT_END, (1).to_bytes(4, "little"))
         result = await peer.read_kind(FrameType.SNAPSHOT_RESULT)
@@ -324,7 +323,7 @@ async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
         one, two = await one_and_receiver(net, receiver)
         old = await net.dial(two, manual_identity(3), purpose=ConnectionPurpose.SNAPSHOT)
         await old.read_kind(FrameType.HELLO_REPLY)
-        old.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
+        old.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100, digest=b"")))
         await receiver.until(lambda: len(receiver.sinks) == 1)
         assert await transfer(one, Source(b"abc"))
         assert [sink.aborts for sink in receiver.sinks] == [1, 0]
@@ -361,23 +360,31 @@ async def test_shutdown_ends_what_is_on_its_way() -> None:
 @given(shards, install_snapshots, u64, st.binary(max_size=64))
 def test_beginning_survives_the_wire(shard: ShardId, message: InstallSnapshot, size: int, digest: bytes) -> None:
     """The first frame of a snapshot round-trips, and is refused if truncated."""
-    encoded = encode_begin(shard, message, size=size, digest=digest)
-    assert decode_begin(encoded) == (shard, message, size, digest)
+    encoded = SNAPSHOT_BEGIN.encode(SnapshotBegin(shard, message, size=size, digest=digest))
+    assert SNAPSHOT_BEGIN.decode(encoded) == SnapshotBegin(shard, message, size, digest)
     for end in range(0, len(encoded), 7):
         with pytest.raises(ProtocolError):
-            decode_begin(encoded[:end])
+            SNAPSHOT_BEGIN.decode(encoded[:end])
 
 
 @given(st.binary(max_size=120))
 def test_malformed_beginning_is_refused(noise: bytes) -> None:
     """Random bytes raise the declared errors and nothing else."""
     with pytest.raises((ProtocolError, UnsupportedVersion)):
-        decode_begin(noise)
+        SNAPSHOT_BEGIN.decode(noise)
 
 
 def test_beginning_with_another_message_is_refused() -> None:
     """Only an InstallSnapshot begins a snapshot."""
-    buffers: list[bytes] = []
-    encode_message(SHARD, TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3)), buffers)
-    with pytest.raises(ProtocolError, match="begins with a TimeoutNow"):
-        decode_begin(b"".join(buffers))
+    begin = SnapshotBegin(SHARD, offer(), 0, b"")
+    begin.message = TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3))
+    with pytest.raises(ProtocolError, match="the beginning of a snapshot is malformed"):
+        SNAPSHOT_BEGIN.decode(SNAPSHOT_BEGIN.encode(begin))
+
+
+def test_beginning_with_an_impossible_configuration_is_refused() -> None:
+    """A group cannot have only learners."""
+    begin = SnapshotBegin(SHARD, offer(), 0, b"")
+    begin.message.meta = replace(begin.message.meta, configuration=Configuration(learners=(ReplicaId(1),)))
+    with pytest.raises(ProtocolError, match="no voters"):
+        SNAPSHOT_BEGIN.decode(SNAPSHOT_BEGIN.encode(begin))

@@ -6,7 +6,7 @@ Caveat: a leader steps down silently. The engine notices at its next message or 
 later.
 """
 
-from raftcache.raft.messages import RaftRole
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.observer import Observer
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica

@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raftcache.ids import CATALOG_SHARD, ReplicaId, ShardId
-from raftcache.raft.messages import AppendEntriesReply, EntryKind, Message, Ready, RequestVote
+from raftcache.raft.messages import AppendEntriesReply, EntryKind, Message, RequestVote
+from raftcache.raft.ready import Ready
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.codec import adds_data
 

@@ -24,7 +24,7 @@ from functools import partial
 
 from raftcache.errors import StorageFull
 from raftcache.ids import ReplicaId
-from raftcache.raft.messages import Ready, data_bytes_of
+from raftcache.raft.ready import Ready, data_bytes_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import LogLatency
 from raftcache.shard.raft_groups.log_reserve import (

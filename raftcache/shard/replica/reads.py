@@ -23,7 +23,7 @@ from typing import Final
 from raftcache.errors import NotLeader, Overloaded, Unavailable, error_from_reason
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import RaftRole, ReadState
+from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock

@@ -20,7 +20,8 @@ from dataclasses import replace
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import EntryKind, LogEntry, RaftRole, Ready, data_bytes_of
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.raft.ready import RaftRole, Ready, data_bytes_of
 from raftcache.shard.env import Env
 from raftcache.shard.replica.bookkeeping import ElectionHistory, ReplicaSpace, TransferAttempts
 from raftcache.shard.replica.pending_requests import PendingRequests

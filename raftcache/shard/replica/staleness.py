@@ -23,7 +23,7 @@ from typing import Final
 from raftcache.errors import Overloaded, Unavailable
 from raftcache.ids import Index, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import RaftRole
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.request import AGE_UNKNOWN_MS
 from raftcache.shard.settings import MS
 

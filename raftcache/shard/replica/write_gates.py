@@ -22,7 +22,7 @@ Rules for a `WriteGate`:
 from typing import Protocol
 
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import RaftRole
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
 from raftcache.statemachine.indexes.copy_tracker import CopyTracker

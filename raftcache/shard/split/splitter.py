@@ -30,7 +30,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.shard_change import NewShard, Split
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, ShardId
-from raftcache.raft.messages import RaftRole
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import SHARD_CLOSED, ShardClosedNotice
 from raftcache.shard.split.copy import ShardCopy, SplitContext, SplitFailure

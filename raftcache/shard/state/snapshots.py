@@ -17,7 +17,8 @@ from functools import partial
 
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, ShardId
-from raftcache.raft.messages import InstallSnapshot, Message, Ready
+from raftcache.raft.messages import InstallSnapshot, Message
+from raftcache.raft.ready import Ready
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue

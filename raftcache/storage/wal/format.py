@@ -29,7 +29,8 @@ from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration, encode_configuration
 from raftcache.raft.log_repair import LogEnd
-from raftcache.raft.messages import LogEntry, SnapshotMeta, data_bytes_of
+from raftcache.raft.messages import LogEntry, SnapshotMeta
+from raftcache.raft.ready import data_bytes_of
 from raftcache.storage.fs.file_header import check_format, check_owner
 
 FORMAT_VERSION = 1

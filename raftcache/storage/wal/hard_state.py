@@ -31,7 +31,7 @@ from crc32c import crc32c
 from raftcache.errors import Corruption, StorageFull, UnsupportedVersion
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import LogEnd
-from raftcache.raft.messages import HardState
+from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import Disk, DiskFile, read_file, write_file_atomically
 from raftcache.storage.fs.file_header import check_format, check_owner
 from raftcache.storage.wal.format import NO_POSITION, WalPosition

@@ -25,7 +25,8 @@ from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.log_repair import LogEnd, TermSpan, spans_of
-from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta, data_bytes_of
+from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta
+from raftcache.raft.ready import data_bytes_of
 from raftcache.storage.wal.format import LogState
 from raftcache.storage.wal.segment import Segment, WalDamage
 

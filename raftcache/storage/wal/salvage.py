@@ -24,7 +24,8 @@ from typing import assert_never
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.log_repair import OPEN_END, LogEnd
-from raftcache.raft.messages import HardState, SnapshotMeta
+from raftcache.raft.messages import SnapshotMeta
+from raftcache.raft.ready import HardState
 from raftcache.storage.wal.format import (
     BATCH_ALIGNMENT,
     BATCH_HEADER_BYTES,

@@ -39,7 +39,8 @@ from typing import NoReturn
 from raftcache.errors import Corruption, StorageFull
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import LogEnd, next_fetch
-from raftcache.raft.messages import HardState, LogEntry, SnapshotMeta, data_bytes_of
+from raftcache.raft.messages import LogEntry, SnapshotMeta
+from raftcache.raft.ready import HardState, data_bytes_of
 from raftcache.storage.fs.disk import Disk, exit_process, make_durable_directory
 from raftcache.storage.wal.commit_hints import CommitHints, load_commit_hints, save_commit_hints
 from raftcache.storage.wal.format import (

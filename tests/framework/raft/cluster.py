@@ -34,19 +34,16 @@ from raftcache.raft.messages import (
     AppendEntriesReply,
     Configuration,
     EntryKind,
-    HardState,
     Heartbeat,
     InstallSnapshot,
     LogEntry,
     Message,
-    RaftRole,
-    ReadState,
-    Ready,
     RequestVote,
     SnapshotMeta,
     VoteReply,
 )
 from raftcache.raft.progress import ProgressState
+from raftcache.raft.ready import HardState, RaftRole, ReadState, Ready
 from tests.framework.raft.invariants import (
     Durable,
     InvariantViolated,

@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
-from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, RaftRole
+from raftcache.raft.messages import Configuration, EntryKind, LogEntry
+from raftcache.raft.ready import HardState, RaftRole
 
 
 class InvariantViolated(AssertionError):

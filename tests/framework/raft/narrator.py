@@ -18,12 +18,11 @@ from raftcache.raft.messages import (
     InstallSnapshot,
     LogEntry,
     Message,
-    RaftRole,
-    Ready,
     RequestVote,
     TimeoutNow,
     VoteReply,
 )
+from raftcache.raft.ready import RaftRole, Ready
 from tests.framework.raft.cluster import Shell
 from tests.framework.raft.invariants import State
 

@@ -36,7 +36,8 @@ from pathlib import Path
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange
-from raftcache.raft.messages import Message, RaftRole
+from raftcache.raft.messages import Message
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import Cluster, Held, ids
 from tests.framework.raft.narrator import Narrator, configuration_words
 

@@ -10,16 +10,15 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Configuration,
-    HardState,
     Heartbeat,
     HeartbeatReply,
     LogEntry,
     Message,
-    Ready,
     RequestVote,
     SnapshotMeta,
     VoteReply,
 )
+from raftcache.raft.ready import HardState, Ready
 from tests.framework.raft.memory_storage import Storage, entry
 from tests.framework.settings import raft_config
 

@@ -35,12 +35,12 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Configuration,
-    HardState,
     Heartbeat,
     LogEntry,
     RequestVote,
     VoteReply,
 )
+from raftcache.raft.ready import HardState
 from tests.framework.raft.memory_storage import Storage, entry
 from tests.framework.settings import raft_config
 

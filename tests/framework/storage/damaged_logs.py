@@ -3,7 +3,8 @@
 from pathlib import Path
 
 from raftcache.ids import Index, ReplicaId, ShardId, Term
-from raftcache.raft.messages import HardState, LogEntry
+from raftcache.raft.messages import LogEntry
+from raftcache.raft.ready import HardState
 from raftcache.storage.wal.format import SEGMENT_HEADER_BYTES, read_batch, segment_seed
 from raftcache.storage.wal.inspection import inspect_wal
 from raftcache.storage.wal.wal import ReplicaLog, Wal

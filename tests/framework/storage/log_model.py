@@ -7,7 +7,8 @@ from random import Random
 from typing import NoReturn
 
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, SnapshotMeta
+from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta
+from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.wal.wal import ReplicaWrite, Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedDisk

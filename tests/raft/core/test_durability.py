@@ -10,10 +10,10 @@ from raftcache.raft.messages import (
     Configuration,
     Heartbeat,
     HeartbeatReply,
-    RaftRole,
     RequestVote,
     VoteReply,
 )
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import Solo, append, ask_vote, beaten, heartbeat, of
 

@@ -6,13 +6,12 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
-    HardState,
     HeartbeatReply,
-    RaftRole,
     RequestVote,
     TimeoutNow,
     VoteReply,
 )
+from raftcache.raft.ready import HardState, RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

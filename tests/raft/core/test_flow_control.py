@@ -4,8 +4,9 @@ import pytest
 
 from raftcache.errors import Overloaded
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, RaftRole
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
 from raftcache.raft.progress import ProgressState
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

@@ -13,11 +13,10 @@ from raftcache.raft.messages import (
     Heartbeat,
     HeartbeatReply,
     LogEntry,
-    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
-    ReadState,
 )
+from raftcache.raft.ready import RaftRole, ReadState
 from tests.framework.raft.cluster import Shell, beat, ids, only
 
 ONE, TWO = ids(1, 2)

@@ -9,11 +9,11 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
-    RaftRole,
     RequestVote,
     SnapshotRequest,
     TimeoutNow,
 )
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

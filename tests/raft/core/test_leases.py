@@ -7,7 +7,8 @@ import pytest
 
 from raftcache.ids import Index, Term
 from raftcache.raft.configuration import ConfigurationChange
-from raftcache.raft.messages import Heartbeat, HeartbeatReply, RaftRole, ReadState, RequestVote, TimeoutNow, VoteReply
+from raftcache.raft.messages import Heartbeat, HeartbeatReply, RequestVote, TimeoutNow, VoteReply
+from raftcache.raft.ready import RaftRole, ReadState
 from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, ids, only
 from tests.framework.settings import raft_config
 

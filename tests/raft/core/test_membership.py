@@ -23,11 +23,11 @@ from raftcache.raft.messages import (
     Heartbeat,
     InstallSnapshot,
     LogEntry,
-    RaftRole,
     RequestVote,
     VoteReply,
 )
 from raftcache.raft.progress import ProgressState
+from raftcache.raft.ready import RaftRole
 from tests.framework.properties import scaled
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, entry, ids, only
 

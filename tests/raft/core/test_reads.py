@@ -10,10 +10,10 @@ from raftcache.raft.messages import (
     Configuration,
     Heartbeat,
     HeartbeatReply,
-    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
 )
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

@@ -7,13 +7,12 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     EntryKind,
-    HardState,
     HeartbeatReply,
     LogEntry,
-    RaftRole,
     RequestVote,
     VoteReply,
 )
+from raftcache.raft.ready import HardState, RaftRole
 from tests.framework.raft.cluster import Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

@@ -6,8 +6,9 @@ import pytest
 
 from raftcache.errors import NotLeader
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendEntries, AppendEntriesReply, EntryKind, Heartbeat, HeartbeatReply, RaftRole
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, EntryKind, Heartbeat, HeartbeatReply
 from raftcache.raft.progress import ProgressState
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

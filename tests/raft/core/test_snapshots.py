@@ -10,11 +10,11 @@ from raftcache.raft.messages import (
     Configuration,
     HeartbeatReply,
     InstallSnapshot,
-    RaftRole,
     SnapshotMeta,
     SnapshotRequest,
 )
 from raftcache.raft.progress import ProgressState
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, Applied, Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)

@@ -5,8 +5,9 @@ import pytest
 from raftcache.catalog.changes.membership import learner_lag
 from raftcache.errors import Unavailable
 from raftcache.ids import NO_REPLICA, ReplicaId
-from raftcache.raft.messages import AppendEntriesReply, Message, RaftRole, TimeoutNow, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, Message, TimeoutNow, VoteReply
 from raftcache.raft.progress import FollowerHealth
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import Cluster
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import TIMEOUT, Solo, append, ask_vote, heartbeat, of

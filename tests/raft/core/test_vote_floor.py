@@ -8,13 +8,13 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
-    RaftRole,
     RequestVote,
     SnapshotMeta,
     SnapshotRequest,
     TimeoutNow,
     VoteReply,
 )
+from raftcache.raft.ready import RaftRole
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import THREE, TIMEOUT, Solo, append, ask_vote, heartbeat, lost_tail, of
 

@@ -9,7 +9,8 @@ import pytest
 from raftcache.errors import OutcomeUnknown, StorageFull
 from raftcache.ids import Index, NodeId, ShardId, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import AppendEntriesReply, Ready, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, VoteReply
+from raftcache.raft.ready import Ready
 from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
 from raftcache.shard.raft_groups.log_writer import READIES_HELD_MAX
 from raftcache.shard.settings import MS

@@ -4,7 +4,8 @@ import pytest
 
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendEntriesReply, EntryKind, HardState, LogEntry, Ready, RequestVote, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, EntryKind, LogEntry, RequestVote, VoteReply
+from raftcache.raft.ready import HardState, Ready
 from raftcache.shard.raft_groups.log_reserve import allot_reserve, split_ready
 from raftcache.shard.rpc.messages import PEER_HEALTH
 from raftcache.shard.settings import MS

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import ClusterId, Index, ReplicaId
-from raftcache.raft.messages import HardState
+from raftcache.raft.ready import HardState
 from raftcache.storage.wal.format import position_of
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.wal import Wal

@@ -26,17 +26,9 @@ from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import (
-    AppendEntriesReply,
-    Configuration,
-    EntryKind,
-    HardState,
-    Message,
-    RaftRole,
-    RequestVote,
-    VoteReply,
-)
+from raftcache.raft.messages import AppendEntriesReply, Configuration, EntryKind, Message, RequestVote, VoteReply
 from raftcache.raft.quorum import majority_of
+from raftcache.raft.ready import HardState, RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
-from raftcache.raft.messages import HardState
+from raftcache.raft.ready import HardState
 from raftcache.storage.wal.segmented_log import LARGE_SYNC_BYTES, WalConfig
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.properties import scaled

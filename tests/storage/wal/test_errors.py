@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, ShardId, Term
-from raftcache.raft.messages import HardState
+from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import OsDisk, exit_process
 from raftcache.storage.wal.wal import Wal, WalConfig
 from tests.framework.storage.log_model import (

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
 from raftcache.ids import ClusterId, NodeId, ReplicaId, Term
-from raftcache.raft.messages import HardState
+from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.wal.format import WalPosition
 from raftcache.storage.wal.hard_state import RESERVE_BYTES, HardStateFiles, hard_state_paths

@@ -10,7 +10,7 @@ import pytest
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
-from raftcache.raft.messages import HardState
+from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import write_file_atomically
 from raftcache.storage.wal.hard_state import hard_state_paths
 from raftcache.storage.wal.inspection import inspect_wal

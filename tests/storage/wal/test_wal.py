@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import encode_configuration
-from raftcache.raft.messages import EntryKind, HardState, SnapshotMeta
+from raftcache.raft.messages import EntryKind, SnapshotMeta
+from raftcache.raft.ready import HardState
 from raftcache.storage.wal.commit_hints import COMMIT_HINTS_FILE, save_commit_hints
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.wal import Wal, WalConfig
