@@ -1,4 +1,4 @@
-# Every command that a person or CI runs on this project. `make` alone lists them; the comment above a target shows its variables.
+# Every command that a person or CI runs on this project. `make help-all` lists them; the comment above a target shows its variables.
 # Recipes that need more than a few lines of shell are in scripts/.
 #
 # PYTHON=/path/to/python3.12 make setup     chooses the interpreter (3.11 to 3.14)
@@ -38,6 +38,10 @@ FAULT_SUITE = cd $(TREE) && PYTHONPATH=$$PWD/jepsen-style:$$PWD $(CURDIR)/$(BIN)
 RUNS := --folder $(CURDIR)/jepsen-style/runs
 
 help:
+	@scripts/help.sh demo setup test check format lint types sim jepsen bench native clean
+	@printf '\n`make help-all` lists all targets.\n'
+
+help-all:
 	@scripts/help.sh
 
 ##@ Start here

@@ -339,11 +339,19 @@ def test_nobody_is_told_to_install_a_name_that_is_not_ours() -> None:
 
 
 def test_every_make_target_is_in_the_help() -> None:
-    """`make` alone lists every target that a person calls, under headings."""
+    """`make help-all` lists every target that a person calls, under headings."""
     targets = set(re.findall(r"^([a-z][a-z-]*):", (TOP / "Makefile").read_text(), flags=re.MULTILINE))
-    shown = subprocess.check_output([TOP / "scripts" / "help.sh"], cwd=TOP, text=True)
-    assert targets - {"help", "native-tree"} == set(re.findall(r"^  make (\S+) +[A-Z].*\.$", shown, flags=re.MULTILINE))
+    shown = subprocess.check_output(["make", "help-all"], cwd=TOP, text=True)
+    assert targets - {"help", "help-all", "native-tree"} == set(
+        re.findall(r"^  make (\S+) +[A-Z].*\.$", shown, flags=re.MULTILINE)
+    )
     assert shown.startswith("Start here\n  make demo")
+
+
+def test_make_alone_lists_a_dozen_targets() -> None:
+    """It also says how to see the others."""
+    shown = subprocess.check_output(["make"], cwd=TOP, text=True)
+    assert (12, True) == (shown.count("  make "), "`make help-all`" in shown)
 
 
 def test_the_makefile_and_its_scripts_fit_together() -> None:
