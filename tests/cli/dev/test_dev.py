@@ -507,3 +507,19 @@ def test_the_pytest_fixture_can_have_access_control(shell: Shell, tmp_path: Path
     environment = {**shell.environ, "PYTHONPATH": path_with_hook(tmp_path, "print('monitoring is on')")}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "1 passed" in done.stdout, done.stdout
+
+
+def test_options_select_the_variants_of_the_commands_on_keys(here: Run, tmp_path: Path) -> None:
+    """An empty expected value is a condition too, and a range is deleted only with a confirmation."""
+    assert ["1\n", "2\n"] == [here("put", "variant:a", "x", "--append", "--ttl", "1h").stdout for _ in range(2)]
+    assert ExitCode.PRECONDITION == here("put", "variant:a", "y", "--if-value", "").exit_code
+    (expected := tmp_path / "expected").write_text("xx")
+    swaps = [here("put", "variant:a", "y", "--if-value-file", str(expected)).exit_code for _ in range(2)]
+    assert [ExitCode.OK, ExitCode.PRECONDITION] == swaps
+    here("ttl", "variant:a", "--set", "2h")
+    assert 3600 < float(here("ttl", "variant:a").stdout) < 7300
+    here("ttl", "variant:a", "--set", "never")
+    assert "never\n" == here("ttl", "variant:a").stdout
+    assert json.loads(here("scan", "--random", "-o", "json").stdout)["key"]
+    assert ExitCode.PRECONDITION == here("del", "--prefix", "variant:").exit_code
+    assert "deleted 1 key\n" == here("del", "--prefix", "variant:", "--yes").stdout
