@@ -3,6 +3,7 @@
 - `commands`: `raftcache backup save`, `schedule`, `expect`, `list`, `verify` and `restore`.
 - `save`: copies every shard of a running cluster into a backup.
 - `schedule`: makes, verifies and reports one backup in each period of a schedule.
+- `interval`: tells the cluster how often to expect a backup.
 - `retention`: names backups by their time, and deletes the old ones.
 - `restore`: verifies a backup and writes its keys into a new cluster.
 - `namespace_restore`: restores one namespace of a backup into a cluster that is in use.

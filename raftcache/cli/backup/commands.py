@@ -10,6 +10,7 @@ import click
 
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import YEAR_MS
+from raftcache.cli.backup.interval import report_interval
 from raftcache.cli.toolkit.exits import CliError, ExitCode, interrupt_on_termination
 from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
@@ -200,8 +201,6 @@ def expect(interval: int, target: Target, output: str) -> None:
     raftcache backup expect 24h
     raftcache backup expect never
     """
-    from raftcache.cli.backup.save import report_interval
-
     report_interval(target, interval)
     if output == JSON:
         write_json("backup-interval", {"interval_ms": interval})

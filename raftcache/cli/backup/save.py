@@ -134,16 +134,6 @@ def report_success(target: Target, manifest: BackupManifest) -> None:
         admin.call_with_retries(request)
 
 
-def report_interval(target: Target, interval_ms: int) -> None:
-    """Tells the cluster to expect a backup every `interval_ms`, or none if that is 0.
-
-    Raises: `CliError`, `RaftCacheError`.
-    """
-    request = admin_pb2.ReportBackupRequest(interval_ms=interval_ms)
-    with AdminClient(target) as admin:
-        admin.call_with_retries(request)
-
-
 def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, renames: int) -> None:
     """Discards the shards that were copied before a rename. Raises: `CliError` if `renames` exceeds `RENAMES_MAX`."""
     if renames > RENAMES_MAX:

@@ -13,8 +13,9 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from raftcache.cli.backup.interval import report_interval
 from raftcache.cli.backup.retention import BackupSeries, try_delete
-from raftcache.cli.backup.save import report_interval, report_success, save_backup
+from raftcache.cli.backup.save import report_success, save_backup
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target

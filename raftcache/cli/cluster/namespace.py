@@ -16,6 +16,7 @@ from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, format_bytes, note, output_option, table, write_json
+from raftcache.cli.transfer.convert import convert_namespace
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
@@ -177,8 +178,6 @@ def convert(name: str, pinned: bool | None, target: Target, output: str) -> None
     \b
     raftcache namespace convert redis-0 --sharded
     """
-    from raftcache.cli.transfer.convert import convert_namespace
-
     if pinned is None:
         raise click.UsageError("give --pinned or --sharded")
     with translate_errors(writes=True):

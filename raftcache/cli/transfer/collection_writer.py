@@ -23,8 +23,7 @@ from raftcache.cli.transfer.parts import (
     split_elements,
 )
 from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
-from raftcache.statemachine.model.lease_records import tag_of
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_of, tag_of
 
 TEMPORARY_MARK = b":raftcache-import:"
 TEMPORARY_PREFIX_BYTES = 400

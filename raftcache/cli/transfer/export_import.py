@@ -21,6 +21,7 @@ from raftcache.cli.transfer.databases import (
     prepare_namespace,
 )
 from raftcache.cli.transfer.exporter import Exporter
+from raftcache.cli.transfer.importer import ClusterClock, Importer
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.parts import CollectionPart
@@ -104,8 +105,6 @@ def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) ->
 
     Raises: `CliError` that names the first line or key that fails.
     """
-    from raftcache.cli.transfer.importer import ClusterClock, Importer
-
     changed = _ChangedCollections()
     first = file.readline(LINE_BYTES_MAX)
     if _REDIS_FILE.match(first):

@@ -25,9 +25,9 @@ from typing import Final
 
 from raftcache.errors import InvalidRequest, WrongType
 from raftcache.statemachine.model.layout import COLLECTION, value_offset
-from raftcache.statemachine.model.lease_records import tag_of
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
+from raftcache.statemachine.model.slots import tag_of
 
 PAGES: Final = 6
 GARBAGE: Final = 7

@@ -12,7 +12,6 @@ need no code for leases.
 A lease id consists of the revision that granted it and its slot. It is never reused.
 """
 
-from functools import cache
 from hashlib import blake2b
 from struct import pack, unpack
 from typing import Final
@@ -20,7 +19,7 @@ from typing import Final
 from raftcache.errors import CrossSlot
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_integer, describe_key
-from raftcache.statemachine.model.slots import SLOT_COUNT, bytes_with_crc, slot_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, tag_of
 
 LEASES: Final = 2
 MEMBERS: Final = 3
@@ -88,16 +87,6 @@ def check_lease(lease: int, namespace: int, key: bytes) -> None:
             "key, and give all its keys a common part in braces, such as {worker1}address and {worker1}load",
             metadata={"slot": str(slot), "other_slot": str(slot_of_lease(lease))},
         )
-
-
-@cache
-def tag_of(slot: int) -> bytes:
-    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`."""
-    for crc in range(slot, 1 << 16, SLOT_COUNT):
-        tag = bytes_with_crc(crc)
-        if b"}" not in tag:
-            return b"{" + tag + b"}"
-    raise AssertionError(f"slot {slot} has no tag")
 
 
 def key_of(lease: int) -> bytes:

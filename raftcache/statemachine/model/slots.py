@@ -11,6 +11,7 @@ together. Its number says so, and determines the slot. So the slot of a stored k
 """
 
 from binascii import crc_hqx
+from functools import cache
 from typing import Final
 
 from raftcache.ids import Slot
@@ -56,6 +57,16 @@ def bytes_with_crc(crc: int) -> bytes:
     for _ in range(16):
         crc = (crc ^ _CRC_POLYNOMIAL if crc & 1 else crc) >> 1
     return crc.to_bytes(2, "big")
+
+
+@cache
+def tag_of(slot: int) -> bytes:
+    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`."""
+    for crc in range(slot, 1 << 16, SLOT_COUNT):
+        tag = bytes_with_crc(crc)
+        if b"}" not in tag:
+            return b"{" + tag + b"}"
+    raise AssertionError(f"slot {slot} has no tag")
 
 
 def is_pinned(namespace: int) -> bool:

@@ -5,10 +5,13 @@ All times are milliseconds. A key is expired once an entry is applied whose shar
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.statemachine.model.results import KeyEntry
+
+if TYPE_CHECKING:
+    # `raftcache import` checks TTLs, and must run without the server's packages.
+    from raftcache.statemachine.model.results import KeyEntry
 
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 """The longest TTL: 100 years. A longer one is a mistake, such as a negative number in an unsigned field."""
@@ -57,14 +60,14 @@ class Lifetime:
 FOREVER: Final = Lifetime()
 
 
-def lifetime_after_use(entry: KeyEntry, now_ms: int) -> Lifetime:
+def lifetime_after_use(entry: "KeyEntry", now_ms: int) -> Lifetime:
     """Returns the expiry and lease that the key `entry` has after a use at `now_ms`: a sliding TTL (one that reads
     extend) restarts, and a fixed one is unchanged.
     """
     return Lifetime(now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms, entry.sliding_ms, entry.lease)
 
 
-def needs_renewal(entry: KeyEntry) -> bool:
+def needs_renewal(entry: "KeyEntry") -> bool:
     """Returns whether so little of the entry's sliding TTL (one that reads extend) is left that the read which found it
     must renew it.
     """

@@ -38,11 +38,10 @@ from raftcache.statemachine.model.lease_records import (
     lock_key,
     measure_members,
     namespace_of_lock,
-    tag_of,
 )
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.requester import Requester
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, tag_of
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable

@@ -1,8 +1,13 @@
-"""Every command finds a real node at the default address, without `--endpoints` and without a development cluster."""
+"""Every command finds a real node at the default address, without `--endpoints` and without a development cluster.
+
+Some commands add the nodes' own addresses to the default one.
+"""
 
 import json
 import shlex
-from collections.abc import Iterator
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import click
@@ -12,6 +17,8 @@ from raftcache.cli import main
 from raftcache.cli.backup.schedule import BackupScheduler
 from raftcache.cli.toolkit import endpoints
 from raftcache.cli.toolkit.exits import ExitCode
+from tests.framework.cli import client_only_main
+from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import Cluster
 
@@ -48,7 +55,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "namespace set": ("pages --max-keys 100", ExitCode.OK),
     "namespace show": ("pages", ExitCode.OK),
     "namespace list": ("", ExitCode.OK),
-    "namespace convert": ("pages --sharded", ExitCode.OK),
+    "namespace convert": ("pages --pinned", ExitCode.OK),
     "namespace drop": ("pages --yes", ExitCode.OK),
     "status": ("", ExitCode.OK),
     "cluster top": ("-n 2 --interval 1ms", ExitCode.OK),
@@ -103,6 +110,10 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
 }
 """The arguments and the exit code of each command, in the order in which they run. Each code other than 0 is the node's refusal."""
 INPUT = {"shell": "get k\n", "txn": '{"then": [{"put": {"key": "k", "value": "t"}}]}'}
+NEED_THE_SERVER = ("backup save", "backup restore", "backup schedule")
+WITHOUT_CLUSTER = ("help disk-full", "debug version", "--completion zsh", "auth profile list", "config sample")
+
+ClientOnly = Callable[[list[str], str], tuple[int, str]]
 
 
 def commands_that_use_a_cluster(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[str]:
@@ -137,17 +148,43 @@ def fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
         cluster.close()
 
 
+@pytest.fixture
+def client_only(fresh: Cluster, state_home: Path) -> Iterator[ClientOnly]:
+    """Runs a command with only the extra `cli`. It takes arguments and input, and returns exit code and output."""
+    del state_home
+    program = [sys.executable, "-m", client_only_main.__name__, fresh.nodes[0].address]
+    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+        def run_(words: list[str], stdin: str) -> tuple[int, str]:
+            print(json.dumps([words, stdin]), file=process.stdin, flush=True)
+            return tuple(json.loads(process.stdout.readline()))
+
+        try:
+            yield run_
+        finally:
+            process.kill()
+
+
 @pytest.mark.slow
-def test_every_command_works_at_the_default_address(run: Run, fresh: Cluster, tmp_path: Path) -> None:
-    """Some commands add the nodes' own addresses to the default one."""
+def test_every_command_works_at_the_default_address(
+    run: Run, client_only: ClientOnly, fresh: Cluster, tmp_path: Path
+) -> None:
+    """All commands load without the server's packages, and all but those for backup files run without them."""
+    assert [] == [path for path in ALL if client_only([*path, "--help"], "")[0]]
+    assert [] == [line for line in WITHOUT_CLUSTER if client_only(line.split(), "")[0]]
     (tmp_path / "keys.jsonl").write_text('{"key": "imported", "value": "v"}\n')
     (tmp_path / "token").write_text("not checked while access control is off")
     values = {"peer": fresh.nodes[0].peer_address, "directory": tmp_path, "long_key": "k" * 70_000}
     wrong = []
     for name, (arguments, code) in COMMANDS.items():
-        result = run(*name.split(), *shlex.split(arguments.format(**values)), input=INPUT.get(name, ""))
-        if result.exit_code != code:
-            wrong.append(f"{name} ends with {result.exit_code}: {result.output} {result.exception!r}")
+        words = [*name.split(), *shlex.split(arguments.format(**values))]
+        actual, output = client_only(words, INPUT.get(name, ""))
+        if name in NEED_THE_SERVER:
+            assert "the extra [server]" in output
+            result = run(*words, catch_exceptions=False)
+            actual, output = result.exit_code, result.output
+        if actual != code:
+            wrong.append(f"{name} ends with {actual}: {output}")
         if name == "lease grant":
-            values["lease"] = json.loads(result.stdout)["lease"]
+            values["lease"] = json.loads(output)["lease"]
     assert not wrong, "\n".join(wrong)

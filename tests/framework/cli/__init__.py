@@ -1,5 +1,6 @@
 """Support for the tests of the command line.
 
+- `client_only_main`: runs commands without the packages of the server.
 - `command_tree`: lists all commands.
 - `fake_admin`: a fake node whose admin service returns the responses that a test sets.
 - `in_process_admin`: lets commands call the admin service of an in-process cluster.

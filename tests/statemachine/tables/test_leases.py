@@ -17,11 +17,10 @@ from raftcache.statemachine.model.lease_records import (
     LEASES,
     LOCK_CLAIMS_MAX,
     LOCKS,
-    tag_of,
     token_of,
 )
 from raftcache.statemachine.model.restore_revisions import RESTORED_MIN
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of, tag_of
 from raftcache.statemachine.operations import (
     CompareAndSwap,
     Delete,
