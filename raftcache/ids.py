@@ -5,7 +5,7 @@ peer id, and appears in every message, log record and hard state. A `NodeId` is 
 directory.
 """
 
-from typing import NewType
+from typing import Final, NewType
 
 NodeId = NewType("NodeId", int)
 """The id of one server process: a random 63-bit number, generated once and stored in the data directory. It is never
@@ -57,6 +57,7 @@ still fits into one frame between nodes.
 """
 SHARD_ID_MAX = (1 << 16) - 1
 """The highest id of a shard, because a session id has 16 bits for it. Each attempt to split a shard uses two ids."""
+NAMESPACE_NAME_BYTES_MAX: Final = 64
 
 
 def cluster_id_in_realm(cluster: ClusterId, realm: str) -> ClusterId:

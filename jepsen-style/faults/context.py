@@ -21,6 +21,8 @@ class DatabaseUse:
     is_read_only: bool = False
     """Whether writers must wait, as a conversion requires."""
     writes_in_flight: int = 0
+    copy: str = f"{NAMESPACE}.converting"
+    """The temporary namespace of the latest conversion. Before the first one, no namespace has this name."""
     guests: list[str] = field(default_factory=list)
     """The users who were given the right to read it. Only the last one still has it."""
 

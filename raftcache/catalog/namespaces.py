@@ -20,6 +20,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, SlotRanges, is_pinned, pinned_slot, serial_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
@@ -36,7 +37,6 @@ NAMESPACES_MAX: Final = 64
 """The maximum number of namespaces in a cluster. Every shard holds a quota share of each namespace and reports its
 usage.
 """
-NAME_BYTES_MAX: Final = 64
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 _SERIAL_MAX: Final = PINNED - 2
 """The highest serial number of a namespace, which is its number without the bit `PINNED`. A namespace's number plus one
@@ -101,8 +101,8 @@ class NamespaceList:
         found = self.by_name.get(name)
         if found is None:
             raise NamespaceNotFound(
-                f"there is no namespace {name[:NAME_BYTES_MAX]!r}; `raftcache namespace list` shows those that exist",
-                metadata={"namespace": name[:NAME_BYTES_MAX]},
+                f"there is no namespace {name[:NAMESPACE_NAME_BYTES_MAX]!r}; `raftcache namespace list` shows those that exist",
+                metadata={"namespace": name[:NAMESPACE_NAME_BYTES_MAX]},
             )
         return found
 
@@ -272,9 +272,9 @@ class NamespaceList:
 
 def check_name(name: str) -> None:
     """Raises `InvalidRequest` unless a namespace may have this name."""
-    if len(name) > NAME_BYTES_MAX or not _NAME.fullmatch(name):
+    if len(name) > NAMESPACE_NAME_BYTES_MAX or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"the name of a namespace has 1 to {NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
+            f"the name of a namespace has 1 to {NAMESPACE_NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
             metadata={"field": "name"},
         )
 

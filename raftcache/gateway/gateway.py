@@ -9,7 +9,6 @@ from typing import Final
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.permissions import PrefixSet
 from raftcache.auth.roles import Privilege
-from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
@@ -25,6 +24,7 @@ from raftcache.errors import (
 )
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.statemachine.operations import (
     DEFAULT_NAMESPACE,
@@ -40,7 +40,7 @@ from raftcache.telemetry.metrics import Metrics
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
-_NAME_LENGTH_CUT: Final = NAME_BYTES_MAX + 1
+_NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
 """The length to which a client's name for a namespace is cut before it is cached or repeated. Every valid name is
 shorter.
 """

@@ -16,8 +16,10 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
 
 GUEST_SHARE = 0.1
-GUEST_NAMESPACES = (NAMESPACE, NAMESPACE, f"{NAMESPACE}.old", f"{NAMESPACE}.converting", "default")
-"""What guests try to read. A right belongs to a name, so it must not follow the keys when they get another one."""
+GUEST_NAMESPACES = (NAMESPACE, NAMESPACE, f"{NAMESPACE}.old", "default")
+"""What guests try to read, besides the copy of a conversion. A right belongs to a name, so it must not follow the keys
+when they get another one.
+"""
 
 
 class Database(Workload):
@@ -62,7 +64,8 @@ class Database(Workload):
         return await client.attempt(Invocation("write", key, value), "Put", put, lambda response: None)
 
     async def _read_as(self, client: Client, guest: str) -> None:
-        get = kv_pb2.GetRequest(key=self.key().encode(), namespace=client.random.choice(GUEST_NAMESPACES))
+        namespace = client.random.choice([*GUEST_NAMESPACES, self._context.database.copy])
+        get = kv_pb2.GetRequest(key=self.key().encode(), namespace=namespace)
         await client.attempt(Invocation("guest_read", get.namespace, guest), "Get", get, value_of_get, user=guest)
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:

@@ -10,7 +10,6 @@ Rules of this file:
 """
 
 import math
-import secrets
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -18,7 +17,7 @@ from datetime import UTC, datetime
 from typing import NoReturn
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.catalog.namespaces import NAME_BYTES_MAX, check_name
+from raftcache.catalog.namespaces import check_name
 from raftcache.cli.backup.restore import change_namespace, complete_manifest, saved_limits
 from raftcache.cli.backup.saved_keys import RestorableKey, read_namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -31,6 +30,7 @@ from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
 from raftcache.cli.transfer.importer import ClusterClock
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
 from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.sync_client import Client
@@ -77,8 +77,8 @@ def restore_namespace(
 
     for attempt in range(1, ATTEMPTS_MAX + 1):
         with AdminClient(target) as admin, ExitStack() as cleanup:
-            temporary = _create_temporary_namespace(admin, saved, into)
-            cleanup.callback(_drop_temporary_namespace, admin, temporary)
+            temporary = _begin_attempt(admin, saved, into)
+            cleanup.callback(drop_temporary_namespace, admin, temporary)
             try:
                 counts = write_keys(admin, temporary)
             except OUTAGE_ERRORS as error:
@@ -92,16 +92,7 @@ def restore_namespace(
     raise CliError("nothing is restored", code=ExitCode.UNAVAILABLE, hint="`raftcache status` shows what is wrong")
 
 
-def _drop_temporary_namespace(admin: AdminClient, name: str) -> None:
-    """Drops the namespace of a restore that has failed. If that fails too, it prints the command that does it."""
-    try:
-        request = admin_pb2.DropNamespaceRequest(name=name)
-        admin.call_with_retries(request)
-    except (CliError, RaftCacheError):
-        note(f"a part of the keys may be left; to remove them: raftcache namespace drop {name} --yes")
-
-
-def _create_temporary_namespace(admin: AdminClient, saved: Namespace, into: str) -> str:
+def _begin_attempt(admin: AdminClient, saved: Namespace, into: str) -> str:
     """Creates a namespace without limits that is pinned or sharded like `saved`, and returns its name, which is derived
     from the final name `into`. Raises: `CliError` if a namespace has the final name already.
     """
@@ -109,14 +100,9 @@ def _create_temporary_namespace(admin: AdminClient, saved: Namespace, into: str)
     if into in existing:
         hint = "give --into a name that is not in use; a restore never overwrites keys"
         raise CliError(f"namespace {into} exists; nothing was changed", code=ExitCode.PRECONDITION, hint=hint)
-    for other in (name for name in existing if TEMPORARY_MARK in name):
-        note(f"{other} belongs to another restore; if that has ended: raftcache namespace drop {other} --yes")
-    suffix = TEMPORARY_MARK + secrets.token_hex(4)
-    request = admin_pb2.CreateNamespaceRequest(name=into[: NAME_BYTES_MAX - len(suffix)] + suffix)
-    pinned = is_pinned(saved.number)
-    request.settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
-    admin.call_with_retries(request)
-    return request.name
+    return create_temporary_namespace(
+        admin, into, mark=TEMPORARY_MARK, pinned=is_pinned(saved.number), existing=existing
+    )
 
 
 class _KeyWriter:

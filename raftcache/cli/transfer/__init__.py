@@ -10,6 +10,7 @@
 - `value_writer`: writes plain values in batches.
 - `collection_writer`: writes collections so that no client sees a part of one.
 - `collection_reader`: reads collections in parts, from the cluster or from Redis.
+- `temporary_namespace`: creates and drops the namespace that a conversion or a restore fills.
 - `databases`: finds and creates the namespaces of Redis databases.
 - `namespace_commands`: runs Redis commands in a namespace, through the admin service.
 - `parts`: a part of a collection, which is what readers and writers exchange.

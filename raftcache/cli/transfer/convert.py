@@ -1,13 +1,12 @@
 """Converts a namespace between pinned and sharded, for `raftcache namespace convert`.
 
-    note NAME's version ──► copy NAME into NAME.converting ──► rename both at once, if NAME still has that version
+    note NAME's version ──► copy NAME into NAME.converting-ID ──► rename both at once, if NAME still has that version
 
 Rules of this file:
 - The keys of NAME are only read, and stay under NAME.old. So no failure and no interruption loses a key.
 - NAME exists at all times. So Redis clients cannot create it anew, with the default kind, in between.
 """
 
-from contextlib import suppress
 from dataclasses import replace
 
 from raftcache.admin.v1 import admin_pb2
@@ -19,7 +18,9 @@ from raftcache.cli.toolkit.output import note, plural
 from raftcache.cli.transfer.exporter import Exporter
 from raftcache.cli.transfer.importer import ClusterClock, Importer
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
 from raftcache.errors import RaftCacheError
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 
 
 def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
@@ -28,7 +29,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
 
     Raises: `CliError`, `RaftCacheError`.
     """
-    copy, old = f"{name}.converting", f"{name}.old"
+    old = f"{name}.old"
     kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     if name in ("", "default"):
         raise CliError("the default namespace is always sharded", code=ExitCode.USAGE)
@@ -36,14 +37,15 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
         (original,) = admin.namespaces(name)
         if original.settings.kind == kind:
             return f"namespace {name} is {'pinned' if pinned else 'sharded'} already: nothing to do"
-        for taken in sorted({copy, old} & {each.name for each in admin.namespaces("")}):
-            raise _leftover_error(taken)
-        admin.send(admin_pb2.CreateNamespaceRequest(name=copy, settings=admin_pb2.NamespaceSettings(kind=kind)))
-        # The node's list may be outdated, and creating a namespace succeeds if it exists. Only its shards know for sure.
-        with open_client(replace(target, namespace=copy)) as client:
-            if client.count():
-                raise _leftover_error(copy)
+        existing = [each.name for each in admin.namespaces("")]
+        if old in existing:
+            hint = f"if you need none of its keys: raftcache namespace drop {old} --yes"
+            raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
+        if len(old) > NAMESPACE_NAME_BYTES_MAX:
+            raise CliError(f"the original would become {old}, which is too long a name", code=ExitCode.USAGE)
+        copy = create_temporary_namespace(admin, name, mark=".converting-", pinned=pinned, existing=existing)
         try:
+            note(f"copying the keys into {copy}")
             _copy_keys(admin, source=replace(target, namespace=name), copy=replace(target, namespace=copy))
             admin.restart_deadline()
             (filled,) = admin.namespaces(copy)
@@ -58,17 +60,9 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             done = admin.send(request).description
         except (CliError, RaftCacheError, KeyboardInterrupt):
             note(f"namespace {name} has all its keys; `raftcache namespace list` shows its kind")
-            with suppress(CliError, RaftCacheError):
-                admin.restart_deadline()
-                admin.send(admin_pb2.DropNamespaceRequest(name=copy))
+            drop_temporary_namespace(admin, copy)
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
-
-
-def _leftover_error(name: str) -> CliError:
-    """Returns the error for a namespace that another conversion has created."""
-    hint = f"if no conversion runs and you need none of its keys: raftcache namespace drop {name} --yes"
-    return CliError(f"namespace {name} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, copy: Target) -> None:

@@ -4,6 +4,8 @@ port.
 
 import json
 import math
+import re
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
@@ -261,7 +263,7 @@ def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.
     monkeypatch.setattr(convert, "_copy_keys", lambda admin, **targets: (copy(admin, **targets), space.redis(command)))
     assert "were changed" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
     described = space.described()
-    assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in described)
+    assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in " ".join(described))
 
 
 def test_replacing_a_namespace_may_be_repeated_and_overwrites_none() -> None:
@@ -321,14 +323,20 @@ def test_keys_are_counted_and_kept_without_a_confirmation(space: Space, command:
     assert [b"h", b"k"] == space.keys()
 
 
-def test_a_conversion_refuses_an_old_copy_that_its_node_does_not_list(
-    space: Space, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """That copy has a key which the original no longer has."""
-    copy, namespaces = f"{space.name}.converting", AdminClient.namespaces
-    space.cli("namespace", "create", copy, "--pinned")
-    with Client(space.endpoints, timeout=60, namespace=copy) as client:
-        client.put("deleted", b"v")
-    monkeypatch.setattr(AdminClient, "namespaces", lambda admin, name: namespaces(admin, name) if name else [])
-    assert "left from another" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
-    assert [b"h"] == space.keys()
+def test_a_conversion_never_uses_the_copy_of_a_killed_one(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That copy has a key which the original no longer has. The command says how to drop it."""
+    space.client.put("deleted", b"v")
+    copy_keys = convert._copy_keys
+    with monkeypatch.context() as patch:
+        patch.setattr(convert, "_copy_keys", lambda admin, **targets: (copy_keys(admin, **targets), sys.exit(1)))
+        said = space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.FAILURE)
+    (left,) = re.findall(r"^copying the keys into (.*)", said, re.MULTILINE)
+    space.client.delete("deleted")
+    assert f"drop {left} --yes" in output_of(space.endpoints, "namespace", "convert", space.name, "--pinned")
+    assert ("pinned", [b"h"]) == (space.described()[space.name]["kind"], space.keys())
+
+
+def test_a_name_without_room_for_its_suffix_is_refused_before_the_copy(space: Space) -> None:
+    """The conversion would otherwise fail only in its last step."""
+    space.cli("namespace", "create", "n" * 61)
+    assert "copying" not in space.cli("namespace", "convert", "n" * 61, "--pinned", code=ExitCode.USAGE)

@@ -71,7 +71,7 @@ async def convert(context: NemesisContext, nodes: Sequence[Node]) -> None:
         start_ns = time.monotonic_ns()
         if error := await _run(context, nodes, "namespace", "convert", NAMESPACE, kind):
             # Without the copy, a request that is still on its way cannot complete the conversion.
-            await _discard(context, nodes, f"{NAMESPACE}.converting")
+            await _discard(context, nodes, use.copy)
             _record(context, "convert", start_ns, "info", said=error)
         else:
             _record(context, "convert", start_ns, "ok", said=kind)
@@ -180,6 +180,8 @@ async def _run(context: NemesisContext, nodes: Sequence[Node], *words: str) -> s
         async for line in context.cluster.command(*words, nodes=nodes, seconds=CALL_SECONDS):
             if line.startswith("Traceback"):
                 context.problems.append(f"raftcache {' '.join(words)} has crashed")
+            elif line.startswith("copying the keys into "):
+                context.database.copy = line.split()[-1]
     except RuntimeError as error:
         return str(error)
     return ""

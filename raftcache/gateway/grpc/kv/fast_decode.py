@@ -10,8 +10,7 @@ Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.
 
 from typing import Final, NamedTuple
 
-from raftcache.catalog.namespaces import NAME_BYTES_MAX
-from raftcache.ids import UserId
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX, UserId
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import SessionStamp
 
@@ -55,7 +54,7 @@ def split_namespace(data: bytes) -> tuple[bytes, str]:
 
     A value may happen to end in the same bytes. The rest is then truncated, and the decoders of this module reject it.
     """
-    at = data.rfind(_NAMESPACE, -(NAME_BYTES_MAX + 3))
+    at = data.rfind(_NAMESPACE, -(NAMESPACE_NAME_BYTES_MAX + 3))
     name = b"" if at < 0 else data[at + 3 :]
     if name and data[at + 2] == len(name) and name.isascii():
         return data[:at], name.decode()

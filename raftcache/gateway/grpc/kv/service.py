@@ -16,7 +16,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import Fanout, Rounds
 from raftcache.gateway.gateway import Decoded, Gateway, failure_of
@@ -33,7 +32,7 @@ from raftcache.gateway.grpc.server.parsing import parse, parse_batch
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.lease_access import CheckedLeaseRequest, needs_lease_check
 from raftcache.gateway.routes import Routes, RoutingTable
-from raftcache.ids import NodeId, ShardId, Slot
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX, NodeId, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in
 from raftcache.statemachine.operations import (
@@ -333,7 +332,7 @@ class _UnaryHandler:
         if table is not self._table:
             self._table, self._shard_map_bytes = table, _encode_shard_map(table)
         response = self._shard_map_bytes
-        if name and (permissions.all_keys or permissions.in_namespace(name[: NAME_BYTES_MAX + 1]).any_key):
+        if name and (permissions.all_keys or permissions.in_namespace(name[: NAMESPACE_NAME_BYTES_MAX + 1]).any_key):
             # Protobuf merges concatenated messages.
             response += _encode_namespace_route(gateway.routes, name)
         self._responses.append((call, response))

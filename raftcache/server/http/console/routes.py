@@ -17,9 +17,9 @@ from importlib.resources import files
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 from raftcache.node.node import Node
 from raftcache.server.http.application import connection_of
 from raftcache.server.http.console import clients, cluster, load
@@ -113,7 +113,7 @@ class WebConsole:
         """
         self._rules.require_key_browser(request)
         try:
-            document = await read(request, request.query.get("namespace", DEFAULT_NAME)[: NAME_BYTES_MAX + 1])
+            document = await read(request, request.query.get("namespace", DEFAULT_NAME)[: NAMESPACE_NAME_BYTES_MAX + 1])
         except (NamespaceNotFound, InvalidRequest) as error:
             status = 404 if isinstance(error, NamespaceNotFound) else 400
             return web.json_response({"error": error.message}, status=status)
