@@ -45,6 +45,8 @@ class _ClassLayout:
         self.kind = kind
         self.check_fields: Any = getattr(kind, "check_fields", None)
         self.struct: Any = None
+        self.has_ready_structs = False
+        """Whether a field holds a `Struct` that was not derived. msgspec checks such a value only when decoding it."""
         self.nested: list[tuple[int, object, object]] = []
         """For each encoded field that holds dataclasses: its position, its default as decoded, and its default."""
         self.local: list[tuple[int, object]] = []
@@ -72,7 +74,10 @@ class DataclassFormat(Generic[T]):
         try:
             if layout.check_fields is not None:
                 layout.check_fields(value)
-            return self._encode(convert(value, layout.struct, from_attributes=True))
+            data = self._encode(convert(value, layout.struct, from_attributes=True))
+            if layout.has_ready_structs:
+                self._decode(data)
+            return data
         except (ValidationError, ValueError, OverflowError) as error:
             raise ValueError(f"{type(value).__name__} cannot be encoded: {error}") from error
 
@@ -119,7 +124,9 @@ class DataclassFormat(Generic[T]):
                 continue
             layout.local = skipped.copy()
             derived = self._derive(types[field.name])
-            if self._holds_structs(derived):
+            inner = [self._by_struct.get(struct) for struct in _structs_in(derived)]
+            layout.has_ready_structs |= any(each is None or each.has_ready_structs for each in inner)
+            if any(inner):
                 default: Any = field.default
                 decoded = default if default is MISSING else convert(default, derived, from_attributes=True)
                 layout.nested.append((len(encoded), decoded, default))
@@ -145,9 +152,12 @@ class DataclassFormat(Generic[T]):
         subclasses = [self._layout_of(kind).struct for kind in self._tags if declared in kind.__mro__]
         return reduce(or_, subclasses) if subclasses else declared
 
-    def _holds_structs(self, derived: Any) -> bool:
-        """Returns whether a value of the type `derived` may be or contain a derived `Struct`."""
-        return derived in self._by_struct or any(self._holds_structs(member) for member in get_args(derived))
+
+def _structs_in(derived: Any) -> list[Any]:
+    """Returns the `Struct` classes that the type `derived` names."""
+    if hasattr(derived, "__struct_fields__"):
+        return [derived]
+    return [struct for member in get_args(derived) for struct in _structs_in(member)]
 
 
 def _field_types(kind: Any) -> dict[str, Any]:

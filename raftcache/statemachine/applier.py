@@ -15,6 +15,7 @@ from raftcache.statemachine.model.limits import (
     CEILINGS,
     all_fit,
 )
+from raftcache.statemachine.model.results import is_plain
 from raftcache.statemachine.model.slots import slots_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
@@ -34,7 +35,7 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
-from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain, shard_of_session
+from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
 
 PUTS_AT_ONCE: Final = 64
 """The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""

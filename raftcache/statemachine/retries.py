@@ -12,6 +12,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest, SessionExpired
 from raftcache.ids import NO_USER, REDIS_SERVER
 from raftcache.statemachine.operations import (
+    TAG_BY_OPERATION,
     CompareAndSwap,
     Delete,
     Failure,
@@ -21,7 +22,6 @@ from raftcache.statemachine.operations import (
     Touch,
     Transaction,
 )
-from raftcache.statemachine.operations.operation import TAG_BY_OPERATION
 from raftcache.statemachine.tables.sessions import DIGEST_BYTES
 
 _ACCESS: Final = Struct(">???I")

@@ -70,6 +70,14 @@ def test_the_messages_of_the_hot_path_are_among_them() -> None:
     } <= names
 
 
+def test_erased_field_types_are_restored() -> None:
+    """The fields of a dataclass get their declared types back as text, whatever the compiler has made of them."""
+    source = "@dataclass(slots=True)\nclass Page:\n    keys: list[bytes]\n    end: bytes | None = None\n"
+    erased = dataclasses.make_dataclass("Page", [("keys", list), ("end", type)])
+    exec(spelling.with_field_types(source).removeprefix(source), {"Page": erased})
+    assert ["list[bytes]", "bytes | None"] == [field.type for field in dataclasses.fields(erased)]
+
+
 def kept(instance: object, names: Iterable[str]) -> dict[str, object]:
     """Its fields; of what cannot be compared, the types."""
     found = {name: getattr(instance, name) for name in names}

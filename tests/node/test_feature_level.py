@@ -16,11 +16,11 @@ from raftcache.node.admin.model import ClusterInfo, NodeInfo
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import REQUIRE_FEATURE_LEVEL
 from raftcache.statemachine.operations import (
+    TAG_BY_OPERATION,
     Put,
     Transaction,
     WriteResult,
 )
-from raftcache.statemachine.operations.operation import TAG_BY_OPERATION
 from raftcache.storage.data_directory import DataDirectory
 from tests.framework.nodes.cluster import DATA, InProcessCluster, InProcessNode, administer
 from tests.framework.processes.releases import NEXT_LEVEL

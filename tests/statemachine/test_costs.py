@@ -7,6 +7,7 @@ from hypothesis import given
 
 from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.operations import (
+    OPERATION_BY_TAG,
     Command,
     CompareAndSwap,
     Comparison,
@@ -14,10 +15,10 @@ from raftcache.statemachine.operations import (
     ConditionKind,
     Get,
     Increment,
+    KeyOperation,
     Operation,
     Transaction,
 )
-from raftcache.statemachine.operations.operation import OPERATION_BY_TAG, KeyOperation
 from tests.framework.statemachine.strategies import COMMANDS, OPERATIONS
 
 LONG = b"x" * 10_000

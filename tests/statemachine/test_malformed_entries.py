@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.codec import BATCH_VERSION, encode_batch
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Failure, OptimisticCommit, Put
@@ -100,5 +100,5 @@ def test_an_undecodable_batch_stops_the_replica() -> None:
 
 def test_a_newer_batch_stops_the_replica_until_it_is_upgraded() -> None:
     """A mixed cluster's old node halts at the first command it does not know, and changes nothing."""
-    newer = bytes([5]) + encode_batch([Command(Put(b"a", b"2"), slot_of(b"a"))], proposed_ms=0)[1:]
+    newer = bytes([BATCH_VERSION + 1]) + encode_batch([Command(Put(b"a", b"2"), slot_of(b"a"))], proposed_ms=0)[1:]
     assert UnsupportedVersion is outcome(newer)

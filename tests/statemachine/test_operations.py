@@ -4,9 +4,12 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftcache.statemachine import operations
+from raftcache.dataclass_format import DataclassFormat
+from raftcache.statemachine import codec, operations
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.operations import (
+    OPERATION_BY_TAG,
+    TAG_BY_OPERATION,
     Get,
     GetResult,
     KeyAccess,
@@ -18,8 +21,6 @@ from raftcache.statemachine.operations import (
     TransactionResult,
     WriteResult,
 )
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, VALUE, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import OPERATION_BY_TAG, TAG_BY_OPERATION
 from raftcache.statemachine.tables.write_set import WriteSet
 from raftcache.version import BUILD
 from tests.framework.statemachine.shard import Shard
@@ -41,19 +42,12 @@ class Append(KeyOperation):
         state.put(self.key, (b"" if entry is None else entry.value) + self.value)
         return WriteResult(state.revision)
 
-    def encode(self, writer: FieldWriter) -> None:
-        writer.write(self.key, self.value, namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Append":
-        reader.allow(STAMPED | EXTENDED | KEY | VALUE)
-        return Append(*reader.key_and_value(), reader.namespace)
-
 
 def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
     """A newly listed operation class works in the log, under a session, in a transaction and between nodes."""
     monkeypatch.setitem(OPERATION_BY_TAG, 200, Append)
     monkeypatch.setitem(TAG_BY_OPERATION, Append, 200)
+    monkeypatch.setattr(codec, "_OPERATION", DataclassFormat("an operation", OPERATION_BY_TAG))
     shard = Shard()
     stamp = SessionStamp(shard.open(), 1, 1)
     assert [WriteResult(1), WriteResult(1)] == [shard.one(Append(b"k", b"a"), stamp) for _ in range(2)]  # type: ignore[arg-type]

@@ -43,6 +43,7 @@ from raftcache.statemachine.operations import (
     SetNamespaces,
     TtlKind,
 )
+from raftcache.statemachine.operations.internal.split import copy_checksum
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables.leases import locked_for_ms
@@ -335,9 +336,9 @@ def test_copy_deletes_records_and_compares_the_checksum() -> None:
     child, copy = new_child(), copy_commands(with_two_keys().machine, MIDDLE)[0]
     child.ask(copy)
     state_hash = child.machine.state_hash
-    checksums = [(1, state_hash), (2, state_hash), (1, state_hash ^ 1)]
+    checksums = [copy_checksum(1, state_hash), copy_checksum(2, state_hash), copy_checksum(1, state_hash ^ 1)]
     assert [True, False, False] == [child.ask(replace(copy, checksum=each)).succeeded for each in checksums]
-    assert child.ask(ImportRecords(TERM, 2, copy.revision, copy.record_keys, [b""], (0, 0))).succeeded
+    assert child.ask(ImportRecords(TERM, 2, copy.revision, copy.record_keys, [b""], copy_checksum(0, 0))).succeeded
     child.assert_verified()
 
 

@@ -38,6 +38,7 @@ from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyT
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseShard, ImportRecords, InternalResult, Operation, Result
+from raftcache.statemachine.operations.internal.split import copy_checksum
 from raftcache.statemachine.split import CopyBatch
 
 LAST_STEP_BATCHES: Final = 2
@@ -313,7 +314,7 @@ class ShardCopy:
         for child, part, slots in zip(self.split.children, batch.parts, halves, strict=True):
             if part.records or compare:
                 self._numbers[child] += 1
-                checksum = machine.table.hashes.of_range(*slots) if compare else None
+                checksum = copy_checksum(*machine.table.hashes.of_range(*slots)) if compare else None
                 self._unconfirmed[child] = ImportRecords(
                     self._term, self._numbers[child], machine.revision, part.record_keys, part.records, checksum
                 )

@@ -4,7 +4,7 @@
 - `limits`: size limits of keys, values and transactions, and the functions that check them.
 - `ttl`: the kinds of TTL that a write can ask for, and the `Lifetime` that a record stores.
 - `results`: what operations return.
-- `result_codec`: the binary format of results, errors and lists of keys.
+- `result_codec`: the format of results and errors.
 - `records`: the `Records` interface, which a storage engine implements.
 - `layout`: the format and checksum of stored records.
 - `long_keys`: how a key that is too long for the storage engine is stored.

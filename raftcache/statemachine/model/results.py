@@ -8,7 +8,7 @@ The fields of a class are its format (`result_codec.py`). A new class goes at th
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import pairwise
-from typing import Final, assert_never
+from typing import Final, TypeGuard, assert_never
 
 from raftcache.formats import I64, U32, Local
 from raftcache.ids import Revision
@@ -357,6 +357,17 @@ Result = (
 def truncate_text(text: str) -> str:
     """Returns `text` as valid Unicode of at most `TEXT_BYTES_MAX` bytes."""
     return text.encode("utf-8", "backslashreplace")[:TEXT_BYTES_MAX].decode("utf-8", "ignore")
+
+
+def is_plain(result: Result) -> TypeGuard[WriteResult]:
+    """Returns whether `result` is that of a successful write and carries nothing but its revision."""
+    return (
+        type(result) is WriteResult
+        and result.succeeded
+        and not result.deleted
+        and result.previous is None
+        and result.current is None
+    )
 
 
 def entry_bytes(entry: KeyEntry) -> int:

@@ -1,7 +1,6 @@
-"""The operations on a shard. Each is a dataclass that defines its own checks, cost, effect and binary format.
+"""The operations on a shard. Each is a dataclass that defines its own checks, cost and effect.
 
 - `operation`: the base classes, and `Command`, which is an operation in the log.
-- `fields`: the binary layout that all operations share.
 - `conditions`: the comparisons on which writes and transactions can depend.
 - `transaction`: an if-then-else transaction, as in etcd.
 - `optimistic_commit`: the commit of a batch of Redis transactions and scripts.
@@ -14,6 +13,8 @@ To add an operation, write its class and give it a tag at the end of this file. 
 and authorization call its methods and need no change. A write of several keys must also be listed in
 `shard/client_cache/written_keys.py`.
 """
+
+from typing import Final
 
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.requester import LeaseScope, Requester
@@ -77,7 +78,7 @@ from raftcache.statemachine.operations.lease import (
     ObserveLock,
     RevokeLease,
 )
-from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation, register_operations
+from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation
 from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, DeleteOnlyCommit, OptimisticCommit
 from raftcache.statemachine.operations.ranges.delete_keys import DeleteKeys
 from raftcache.statemachine.operations.ranges.delete_many import DeleteMany
@@ -88,7 +89,9 @@ from raftcache.statemachine.tables.sessions import SessionStamp
 
 __all__ = [
     "DEFAULT_NAMESPACE",
+    "OPERATION_BY_TAG",
     "SYSTEM_NAMESPACE",
+    "TAG_BY_OPERATION",
     "AbortSplit",
     "Append",
     "AppendResult",
@@ -170,48 +173,47 @@ __all__ = [
     "value_bytes",
 ]
 
-# By the number that stands for each in logs and between nodes. A number is never reused.
-register_operations(
-    {
-        1: Put,
-        2: Delete,
-        3: CompareAndSwap,
-        4: Increment,
-        5: Transaction,
-        6: OpenSession,
-        7: CloseSession,
-        9: PutMany,
-        10: Touch,
-        11: Append,
-        12: Expire,
-        13: Renew,
-        16: Get,
-        17: Scan,
-        18: TimeToLive,
-        25: GrantLease,
-        26: KeepAlive,
-        27: RevokeLease,
-        28: GetLease,
-        29: Lock,
-        30: ObserveLock,
-        35: SetNamespaces,
-        36: Purge,
-        40: Evict,
-        45: DeleteMany,
-        46: PickKey,
-        59: Restore,
-        65: OptimisticCommit,
-        66: CountKeys,
-        67: ListKeys,
-        68: DeleteOnlyCommit,
-        69: CheckUnchanged,
-        80: PutCollection,
-        81: CollectGarbage,
-        82: DeleteKeys,
-        83: ImportRecords,
-        84: CloseShard,
-        85: AbortSplit,
-        86: OpenShard,
-        87: SetCachedSlots,
-    }
-)
+OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {
+    1: Put,
+    2: Delete,
+    3: CompareAndSwap,
+    4: Increment,
+    5: Transaction,
+    6: OpenSession,
+    7: CloseSession,
+    9: PutMany,
+    10: Touch,
+    11: Append,
+    12: Expire,
+    13: Renew,
+    16: Get,
+    17: Scan,
+    18: TimeToLive,
+    25: GrantLease,
+    26: KeepAlive,
+    27: RevokeLease,
+    28: GetLease,
+    29: Lock,
+    30: ObserveLock,
+    35: SetNamespaces,
+    36: Purge,
+    40: Evict,
+    45: DeleteMany,
+    46: PickKey,
+    59: Restore,
+    65: OptimisticCommit,
+    66: CountKeys,
+    67: ListKeys,
+    68: DeleteOnlyCommit,
+    69: CheckUnchanged,
+    80: PutCollection,
+    81: CollectGarbage,
+    82: DeleteKeys,
+    83: ImportRecords,
+    84: CloseShard,
+    85: AbortSplit,
+    86: OpenShard,
+    87: SetCachedSlots,
+}
+"""The operations by the number that stands for each in logs and between nodes. A number is never reused."""
+TAG_BY_OPERATION: Final = {kind: tag for tag, kind in OPERATION_BY_TAG.items()}

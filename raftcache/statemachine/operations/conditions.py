@@ -4,12 +4,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from operator import eq, gt, lt, ne
-from struct import Struct
 from typing import Any, Final, assert_never
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.formats import MalformedBytes
 from raftcache.statemachine.model.limits import (
     check_asked_key,
     check_integer,
@@ -17,19 +15,11 @@ from raftcache.statemachine.model.limits import (
     describe_key,
     limit_metadata,
 )
-from raftcache.statemachine.operations.fields import CONDITIONED, FieldReader
 from raftcache.statemachine.operations.operation import KeyAccess, KeyOperation, lock_access
 from raftcache.statemachine.tables.write_set import WriteSet
 
 CONDITION_OVERHEAD_BYTES: Final = 32
 """The bytes that a condition counts for beyond its key and value. They cover its encoded kind, lengths and number."""
-
-RETURN_PREVIOUS: Final = 0x01
-"""The flag of a put or delete that asks for the key's previous entry in the result."""
-
-_COUNT = Struct(">H")
-_CONDITION = Struct(">BBIIQ")
-"""The head of an encoded condition: kind, comparison, key length, value length and number."""
 
 
 class ConditionKind(IntEnum):
@@ -61,8 +51,6 @@ class Comparison(IntEnum):
     LESS = 3
 
 
-_KINDS: Final = {int(kind): kind for kind in ConditionKind}
-_COMPARISONS: Final = {int(comparison): comparison for comparison in Comparison}
 _OPERATORS: Final[dict[Comparison, Callable[[Any, Any], bool]]] = {
     Comparison.EQUAL: eq,
     Comparison.NOT_EQUAL: ne,
@@ -186,34 +174,3 @@ class ConditionalWrite(KeyOperation):
                     f"keys need a transaction"
                 )
             condition.check(limits)
-
-
-def encode_conditions(conditions: Conditions) -> bytes:
-    """Encodes `conditions` for `FieldWriter.write`; an empty tuple gives no bytes. Raises: `struct.error`."""
-    if not conditions:
-        return b""
-    parts = [_COUNT.pack(len(conditions))]
-    for one in conditions:
-        head = _CONDITION.pack(one.kind, one.comparison, len(one.key), len(one.value), one.number)
-        parts += (head, one.key, one.value)
-    return b"".join(parts)
-
-
-def read_conditions(reader: FieldReader) -> Conditions:
-    """Decodes an operation's conditions, if it has any. Call it before reading the body.
-
-    Raises: `MalformedBytes`, `struct.error`.
-    """
-    if not reader.present & CONDITIONED:
-        return ()
-    (count,) = reader.unpack(_COUNT)
-    if not count:
-        raise MalformedBytes(f"conditions before {reader.at} are announced, and none follows")
-    conditions: list[Condition] = []
-    for _ in range(count):
-        kind, comparison, key_bytes, value_bytes, number = reader.unpack(_CONDITION)
-        if kind not in _KINDS or comparison not in _COMPARISONS:
-            raise MalformedBytes(f"condition before {reader.at}: unknown kind {kind} or comparison {comparison}")
-        key, value = reader.take(key_bytes), reader.take(value_bytes)
-        conditions.append(Condition(key, _KINDS[kind], _COMPARISONS[comparison], number, value))
-    return tuple(conditions)

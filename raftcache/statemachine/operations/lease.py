@@ -6,10 +6,10 @@ for it.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, ValueTooLarge
+from raftcache.formats import U32, Local
 from raftcache.ids import NO_USER, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import (
@@ -28,23 +28,11 @@ from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Reques
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, RevokeLeaseResult
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
-from raftcache.statemachine.operations.fields import (
-    EXTENDED,
-    KEY,
-    LEASE,
-    STAMPED,
-    TTL_MS,
-    VALUE,
-    FieldReader,
-    FieldWriter,
-)
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation, lock_access
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
-
-_IF_FREE: Final = 0x01
 
 
 class LeaseOperation(Operation):
@@ -98,10 +86,6 @@ class _LeaseIdOperation(LeaseOperation):
         """Validates the lease id, and returns the slot that is encoded in it. Raises: `InvalidRequest`."""
         return slot_of_lease(self.lease)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the lease id and the requester to `writer`, for the Raft log or for another node."""
-        writer.write(lease=self.lease, requester=self.requester)
-
 
 @dataclass(slots=True)
 class GrantLease(LeaseOperation):
@@ -109,7 +93,7 @@ class GrantLease(LeaseOperation):
 
     key: bytes
     ttl_ms: int
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     requester: Requester = ANONYMOUS
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -143,19 +127,6 @@ class GrantLease(LeaseOperation):
         lease = leases.grant(table, LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.key))
         return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the new lease's TTL and the key that decides its slot to `writer`, for the Raft log or for another
-        node.
-        """
-        writer.write(self.key, namespace=self.namespace, ttl_ms=self.ttl_ms, requester=self.requester)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "GrantLease":
-        """Reads an encoded request for a new lease from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL_MS | KEY)
-        requester = reader.requester()
-        return GrantLease(reader.key_and_value()[0], reader.ttl_ms, reader.namespace, requester)
-
 
 @dataclass(slots=True)
 class KeepAlive(_LeaseIdOperation):
@@ -180,12 +151,6 @@ class KeepAlive(_LeaseIdOperation):
             table.set_lifetime(key_of(self.lease), LEASES, leases.begin_lifetime(table, terms))
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
 
-    @staticmethod
-    def decode(reader: FieldReader) -> "KeepAlive":
-        """Reads an encoded request to restart a lease's TTL from `reader`. Raises: `MalformedBytes`."""
-        _allow(reader, STAMPED | LEASE)
-        return KeepAlive(reader.lease, reader.requester())
-
 
 @dataclass(slots=True)
 class RevokeLease(_LeaseIdOperation):
@@ -208,12 +173,6 @@ class RevokeLease(_LeaseIdOperation):
             table.next_revision()
             table.pending_work = table.end_lease(self.lease, ChangeKind.DELETED)
         return RevokeLeaseResult(table.revision, lived)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "RevokeLease":
-        """Reads an encoded request to revoke a lease from `reader`. Raises: `MalformedBytes`."""
-        _allow(reader, STAMPED | LEASE)
-        return RevokeLease(reader.lease, reader.requester())
 
 
 @dataclass(slots=True)
@@ -249,12 +208,6 @@ class GetLease(_LeaseIdOperation):
             table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, LEASE_TERMS.encode(terms)
         )
 
-    @staticmethod
-    def decode(reader: FieldReader) -> "GetLease":
-        """Reads an encoded request for a lease's remaining time and keys from `reader`. Raises: `MalformedBytes`."""
-        _allow(reader, LEASE)
-        return GetLease(reader.lease, reader.requester())
-
 
 @dataclass(slots=True)
 class Lock(LeaseOperation):
@@ -269,7 +222,7 @@ class Lock(LeaseOperation):
     ttl_ms: int
     value: bytes = b""
     if_free: bool = False
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     requester: Requester = ANONYMOUS
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -313,27 +266,6 @@ class Lock(LeaseOperation):
         terms = LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.name, True, self.value)
         return _lock_result(table, lock, leases.grant(table, terms))
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the lock's name, the TTL and value of the caller's lease, and `if_free` to `writer`, for the Raft log
-        or for another node.
-        """
-        writer.write(
-            self.name,
-            self.value,
-            flags=_IF_FREE if self.if_free else 0,
-            namespace=self.namespace,
-            ttl_ms=self.ttl_ms,
-            requester=self.requester,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Lock":
-        """Reads an encoded request to acquire a lock from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL_MS | KEY | VALUE | _IF_FREE)
-        requester = reader.requester()
-        name, value = reader.key_and_value()
-        return Lock(name, reader.ttl_ms, value, bool(reader.present & _IF_FREE), reader.namespace, requester)
-
 
 @dataclass(slots=True)
 class ObserveLock(LeaseOperation):
@@ -348,13 +280,13 @@ class ObserveLock(LeaseOperation):
 
     name: bytes
     lease: int = 0
-    wait_ms: int = 0
-    known_token: int = 0
+    wait_ms: Local[int] = 0
+    known_token: Local[int] = 0
     """The fencing token of the holder that the caller already knows.
 
     Without a lease, the request waits for another holder.
     """
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     requester: Requester = ANONYMOUS
 
     @staticmethod
@@ -400,20 +332,6 @@ class ObserveLock(LeaseOperation):
         usable = self.lease != 0 and leases.find(table, self.lease, requester) is not None
         return _lock_result(table, lock_key(self.namespace, self.name), self.lease if usable else 0)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the lock's name and the caller's lease to `writer`, for another node.
-
-        `wait_ms` and `known_token` are left out, because only the node that received the request waits.
-        """
-        writer.write(self.name, namespace=self.namespace, lease=self.lease, requester=self.requester)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "ObserveLock":
-        """Reads an encoded request for a lock's holder from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED | LEASE | KEY)
-        requester = reader.requester()
-        return ObserveLock(reader.key_and_value()[0], reader.lease, 0, 0, reader.namespace, requester)
-
 
 def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
     """Returns whether a key that is attached to a live lease has expired by its own TTL. `key` is its stored key. The
@@ -435,10 +353,3 @@ def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
         return LockResult(table.revision, 0, 0, 0, b"")
     claim = lease if lease in queue else 0
     return LockResult(table.revision, claim, queue[0], len(queue) - 1, LEASE_TERMS.decode(holder.value).value)
-
-
-def _allow(reader: FieldReader, fields: int) -> None:
-    """Raises `MalformedBytes` if an encoded operation on a lease id has a namespace, or a field outside the bit mask
-    `fields`.
-    """
-    reader.allow(fields if reader.namespace else fields | EXTENDED)

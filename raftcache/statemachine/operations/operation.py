@@ -2,6 +2,7 @@
 
 Rules of this file:
 - An operation is a plain dataclass. `None` means absent, `b""` is a legal value, and an empty key never exists.
+- Its fields are its format (`dataclass_format.py`), so a change of them needs a new `BATCH_VERSION`.
 - Ranges are half-open `[lo, hi)`, and `hi=None` means no upper bound.
 - Times are milliseconds, and 0 means none.
 """
@@ -12,14 +13,13 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.feature_level import BASE
-from raftcache.formats import MalformedBytes
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import check_asked_key, check_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
-from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
 from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -126,18 +126,6 @@ class Operation:
         """Returns how many writes the operation counts for in statistics."""
         return 1
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the operation's fields to `writer`.
-
-        Raises: `ValueError` or `struct.error` if a value does not fit its field.
-        """
-        writer.write()
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Operation":
-        """Reads an operation of this class from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        raise NotImplementedError
-
 
 class KeyOperation(Operation):
     """The base class of operations on one key. Only these can be part of a transaction."""
@@ -145,7 +133,7 @@ class KeyOperation(Operation):
     __slots__ = ()
 
     key: bytes
-    namespace: int
+    namespace: U32
 
     def evaluate(self, state: WriteSet) -> KeyResult:
         """Executes the operation on the write set `state`, which buffers any writes, and returns the result.
@@ -204,25 +192,6 @@ class KeyOperation(Operation):
         """
         return value_bytes_max if self.reads() else 0
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the operation's key and namespace to `writer`. Subclasses with further arguments override it."""
-        writer.write(self.key, namespace=self.namespace)
-
-
-# --- Bytes --------------------------------------------------------------------------------------------------------
-
-OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {}
-TAG_BY_OPERATION: Final[dict[type[Operation], int]] = {}
-
-
-def register_operations(kinds: dict[int, type[Operation]]) -> None:
-    """Registers the operation classes under their numeric tags, for encoding and decoding.
-
-    The package calls it on import.
-    """
-    OPERATION_BY_TAG.update(kinds)
-    TAG_BY_OPERATION.update({kind: tag for tag, kind in kinds.items()})
-
 
 @dataclass(slots=True)
 class Command:
@@ -234,25 +203,3 @@ class Command:
     slot: Slot
     """The slot of the operation's keys, or `SHARD_WIDE` if the command concerns the whole shard."""
     stamp: SessionStamp | None = None
-
-
-def write_operation(writer: FieldWriter, operation: Operation) -> None:
-    """Encodes `operation` with its type tag.
-
-    Raises: `ValueError` or `struct.error` if a value does not fit its field.
-    """
-    writer.tag = TAG_BY_OPERATION[type(operation)]
-    operation.encode(writer)
-
-
-def read_operation(reader: FieldReader, allowed: type[Operation] | None = None) -> Operation:
-    """Decodes the operation at `reader` according to its type tag.
-
-    If `allowed` is given, it must be a subclass of that.
-
-    Raises: `MalformedBytes`, `struct.error`.
-    """
-    kind = OPERATION_BY_TAG.get(reader.tag)
-    if kind is None or (allowed is not None and not issubclass(kind, allowed)):
-        raise MalformedBytes(f"operation before {reader.at}: tag {reader.tag} is unknown, or cannot stand here")
-    return kind.decode(reader)

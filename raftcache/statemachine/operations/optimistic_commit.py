@@ -13,43 +13,34 @@ A commit differs from a `Transaction` in four ways:
 from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
+from typing import Annotated
+
+from msgspec import Meta
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.formats import MalformedBytes
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_asked_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import CheckUnchangedResult, CommitResult, KeyEntry
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
-from raftcache.statemachine.operations.fields import (
-    EXTENDED,
-    KEY,
-    STAMP,
-    STAMPED,
-    FieldReader,
-    FieldWriter,
-    encode_stamp,
-)
 from raftcache.statemachine.operations.operation import (
     KEY_OVERHEAD_BYTES,
     REQUEST_OVERHEAD_BYTES,
     KeyAccess,
     KeyOperation,
     Operation,
-    read_operation,
-    write_operation,
 )
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
-_HEAD = Struct(">HIII")
-"""The head of an encoded commit: slot, and the numbers of keys read, of changes and of replies."""
-_COUNT = Struct(">I")
-_LENGTH = Struct(">B")
 _VERSION_TAG = Struct(">QQ")
+
+VersionTag = Annotated[bytes, Meta(min_length=16, max_length=16)]
+KeySetTag = Annotated[bytes, Meta(max_length=16)]
 
 
 def version_tag_of(entry: KeyEntry | None) -> bytes:
@@ -81,11 +72,11 @@ class OptimisticCommit(Operation):
     """
 
     slot: Slot
-    seen: list[tuple[bytes, bytes]]
+    seen: list[tuple[bytes, VersionTag]]
     changes: list[KeyOperation]
     replies: list[tuple[SessionStamp, bytes]]
-    namespace: int = DEFAULT_NAMESPACE
-    key_set: bytes = b""
+    namespace: U32 = DEFAULT_NAMESPACE
+    key_set: KeySetTag = b""
     """The bytes with which the namespace's key set tag must still begin, or b"" if no keys were listed or counted. That
     tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
     """
@@ -162,42 +153,6 @@ class OptimisticCommit(Operation):
             change.evaluate(state)
         return CommitResult(state.revision)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the slot, the prepared replies with their session stamps, the keys that were read with their version
-        tags, and the changes to `writer`, for the Raft log or for another node.
-        """
-        body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.replies))]
-        for stamp, reply in self.replies:
-            body += [encode_stamp(stamp), _COUNT.pack(len(reply)), reply]
-        writer.write(body=body + _encode_seen(self.seen, self.key_set), namespace=self.namespace)
-        inner = FieldWriter(writer.parts)
-        for change in self.changes:
-            write_operation(inner, change)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "OptimisticCommit":
-        """Reads the encoded commit of a batch of optimistic transactions, such as Redis scripts, from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(STAMPED | EXTENDED)
-        slot, seen_count, change_count, reply_count = reader.unpack(_HEAD)
-        replies: list[tuple[SessionStamp, bytes]] = []
-        for _ in range(reply_count):
-            stamp = SessionStamp(*reader.unpack(STAMP))
-            replies.append((stamp, reader.take(reader.unpack(_COUNT)[0])))
-        seen, key_set = _read_seen(reader, seen_count)
-        commit = OptimisticCommit(Slot(slot), seen, [], replies, reader.namespace, key_set)
-        for _ in range(change_count):
-            inner = FieldReader(reader.data, reader.at)
-            change = read_operation(inner, KeyOperation)
-            if inner.slot != SHARD_WIDE or inner.stamp is not None:
-                raise MalformedBytes(f"operation before {inner.at}: slot or stamp of its own inside a commit")
-            assert isinstance(change, KeyOperation), type(change)
-            commit.changes.append(change)
-            reader.at = inner.at
-        return commit
-
 
 class DeleteOnlyCommit(OptimisticCommit):
     """An optimistic commit that writes no values, such as the release of a lock.
@@ -214,17 +169,6 @@ class DeleteOnlyCommit(OptimisticCommit):
         """
         return False
 
-    @staticmethod
-    def decode(reader: FieldReader) -> OptimisticCommit:
-        """Reads the encoded commit of an optimistic transaction that writes no values from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        commit = OptimisticCommit.decode(reader)
-        return DeleteOnlyCommit(
-            commit.slot, commit.seen, commit.changes, commit.replies, commit.namespace, commit.key_set
-        )
-
 
 @dataclass(slots=True)
 class CheckUnchanged(Operation):
@@ -236,13 +180,13 @@ class CheckUnchanged(Operation):
     Result: a `CheckUnchangedResult`.
     """
 
-    seen: list[tuple[bytes, bytes]]
-    namespace: int = DEFAULT_NAMESPACE
+    seen: list[tuple[bytes, VersionTag]]
+    namespace: U32 = DEFAULT_NAMESPACE
     next_key: bytes = b""
     """A key that the caller will read next, or empty. It is not compared, and only counts in the statistics of hot
     keys.
     """
-    key_set: bytes = b""
+    key_set: KeySetTag = b""
     """The bytes with which the namespace's key set tag must still begin, or b"" if no keys were listed or counted. That
     tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
     """
@@ -275,21 +219,6 @@ class CheckUnchanged(Operation):
             unchanged = False
         return CheckUnchangedResult(keys.revision, unchanged)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the keys with their version tags to `writer`, for another node."""
-        writer.write(
-            self.next_key,
-            body=[_COUNT.pack(len(self.seen)), *_encode_seen(self.seen, self.key_set)],
-            namespace=self.namespace,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "CheckUnchanged":
-        """Reads an encoded comparison of version tags from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED | KEY)
-        seen, key_set = _read_seen(reader, reader.unpack(_COUNT)[0])
-        return CheckUnchanged(seen, reader.namespace, reader.key_and_value()[0], key_set)
-
 
 def _reads_of(seen: list[tuple[bytes, bytes]], namespace: int) -> list[KeyAccess]:
     """Returns one read key range in `namespace` for each pair of a key and its version tag."""
@@ -302,16 +231,3 @@ def _seen_bytes(seen: list[tuple[bytes, bytes]]) -> int:
     for key, _ in seen:
         size += CONDITION_OVERHEAD_BYTES + len(key)
     return size
-
-
-def _encode_seen(seen: list[tuple[bytes, bytes]], key_set: bytes) -> list[bytes]:
-    """Returns the encoding of each pair of a key and its version tag, and then that of the tag of the set of keys."""
-    return [_COUNT.pack(len(key)) + key + tag for key, tag in seen] + [bytes([len(key_set)]), key_set]
-
-
-def _read_seen(reader: FieldReader, count: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
-    """Reads `count` pairs of a key and its version tag from `reader`, and then the tag of the set of keys. Raises:
-    `struct.error` if they are cut short.
-    """
-    seen = [(reader.take(reader.unpack(_COUNT)[0]), reader.take(_VERSION_TAG.size)) for _ in range(count)]
-    return seen, reader.take(reader.unpack(_LENGTH)[0])

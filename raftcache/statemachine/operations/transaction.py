@@ -2,12 +2,11 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
 from raftcache.feature_level import BASE
-from raftcache.formats import MalformedBytes
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import (
@@ -23,23 +22,15 @@ from raftcache.statemachine.operations.conditions import (
     Conditions,
     all_hold,
     conditions_bytes,
-    encode_conditions,
     guard_accesses,
-    read_conditions,
 )
-from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import (
     REQUEST_OVERHEAD_BYTES,
     KeyAccess,
     KeyOperation,
     Operation,
-    read_operation,
-    write_operation,
 )
 from raftcache.statemachine.tables.write_set import WriteSet
-
-_COUNTS = Struct(">HH")
-"""The number of operations in the `then` and the `otherwise` branch of an encoded transaction."""
 
 
 @dataclass(slots=True)
@@ -54,7 +45,7 @@ class Transaction(Operation):
     conditions: Conditions = ()
     then: tuple[KeyOperation, ...] = ()
     otherwise: tuple[KeyOperation, ...] = ()
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     def feature_level(self) -> int:
         """Returns the highest feature level (the cluster-wide version that rises after an upgrade) that any operation
@@ -197,38 +188,6 @@ class Transaction(Operation):
         for result in results:
             result.revision = state.revision_after
         return TransactionResult(state.revision_after, succeeded, results)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the conditions and the operations of both branches to `writer`, for the Raft log or for another
-        node.
-        """
-        counts = _COUNTS.pack(len(self.then), len(self.otherwise))
-        conditions = encode_conditions(self.conditions)
-        writer.write(body=(counts,), conditions=conditions, namespace=self.namespace)
-        inner = FieldWriter(writer.parts)
-        for operation in self.then + self.otherwise:
-            write_operation(inner, operation)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Transaction":
-        """Reads an encoded transaction with its conditions and both branches from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(STAMPED | EXTENDED | CONDITIONED)
-        conditions = read_conditions(reader)
-        then_count, otherwise_count = reader.unpack(_COUNTS)
-        operations: list[KeyOperation] = []
-        for _ in range(then_count + otherwise_count):
-            inner = FieldReader(reader.data, reader.at)
-            operation = read_operation(inner, KeyOperation)
-            if inner.slot != SHARD_WIDE or inner.stamp is not None:
-                raise MalformedBytes(f"operation before {inner.at}: slot or stamp of its own inside a transaction")
-            assert isinstance(operation, KeyOperation), type(operation)
-            operations.append(operation)
-            reader.at = inner.at
-        then, otherwise = tuple(operations[:then_count]), tuple(operations[then_count:])
-        return Transaction(conditions, then, otherwise, reader.namespace)
 
 
 def _cross_slot(one: tuple[Slot, bytes], other: tuple[Slot, bytes]) -> CrossSlot:

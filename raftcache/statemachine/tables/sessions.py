@@ -29,7 +29,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
-from typing import Final, TypeGuard
+from typing import Final
 
 from raftcache.errors import InvalidRequest, SessionExpired, SessionWindow
 from raftcache.formats import MalformedBytes
@@ -38,7 +38,7 @@ from raftcache.statemachine.model.layout import TABLE_SESSIONS, damaged_record_e
 from raftcache.statemachine.model.limits import check_integer
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.result_codec import decode_result, encode_result
-from raftcache.statemachine.model.results import Failure, Result, WriteResult
+from raftcache.statemachine.model.results import Failure, Result, WriteResult, is_plain
 from raftcache.statemachine.tables.meta import SessionLimits
 from raftcache.statemachine.tables.session_record import SESSION_RECORD, SessionRecord
 from raftcache.statemachine.tables.state_hash import HASH_MASK
@@ -620,17 +620,6 @@ def _cached_result(reply: bytes | int) -> Result:
         return WriteResult(Revision(reply))
     result = decode_result(reply[1 + DIGEST_BYTES :] if reply.startswith(_DIGEST_FOLLOWS) else reply)
     return Failure(result.reason, RETRIED_FAILURE) if isinstance(result, Failure) else result
-
-
-def is_plain(result: Result) -> TypeGuard[WriteResult]:
-    """Returns whether `result` is that of a successful write and carries nothing but its revision."""
-    return (
-        type(result) is WriteResult
-        and result.succeeded
-        and not result.deleted
-        and result.previous is None
-        and result.current is None
-    )
 
 
 def _size(reply: bytes | int) -> int:

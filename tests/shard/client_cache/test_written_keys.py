@@ -6,8 +6,8 @@ from raftcache.shard.client_cache.written_keys import WrittenKeys, WrittenNamesp
 from raftcache.statemachine import operations as op
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
 from raftcache.statemachine.model.slots import PINNED, slot_of
+from raftcache.statemachine.operations import OPERATION_BY_TAG
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from raftcache.statemachine.operations.operation import OPERATION_BY_TAG
 from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import (
     FIRST_ALLOCATION,

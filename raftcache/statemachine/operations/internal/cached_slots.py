@@ -1,19 +1,15 @@
 """`SetCachedSlots` records in which slots clients may have cached copies of keys. A shard's leader proposes it."""
 
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES
-
-_HEAD = Struct(">IH")
-"""The head of an encoded `SetCachedSlots`: the duration, and the length of the bitmap that follows."""
 
 
 @dataclass(slots=True)
@@ -26,7 +22,7 @@ class SetCachedSlots(SystemOperation):
 
     bitmap: bytes
     """One bit for each slot, or no bytes if no client has copies."""
-    delegation_ms: int
+    delegation_ms: U32
     """The longest time for which a client uses its copies without hearing from the leader."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -43,14 +39,3 @@ class SetCachedSlots(SystemOperation):
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its bitmap and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.bitmap)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the duration and the bitmap of slots to `writer`, for the Raft log."""
-        writer.write(body=(_HEAD.pack(self.delegation_ms, len(self.bitmap)), self.bitmap))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "SetCachedSlots":
-        """Reads an encoded command to record the cached slots from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED)
-        delegation_ms, length = reader.unpack(_HEAD)
-        return SetCachedSlots(reader.take(length), delegation_ms)

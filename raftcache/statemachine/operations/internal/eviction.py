@@ -6,15 +6,12 @@ order of victims.
 """
 
 from dataclasses import dataclass
-from struct import Struct
 
+from raftcache.formats import U32
 from raftcache.ids import Revision, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
-from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables.keys import KeyTable
-
-_REVISION = Struct(">Q")
 
 
 @dataclass(slots=True)
@@ -28,7 +25,7 @@ class Evict(MaintenanceOperation):
 
     term: Term
     keys: list[bytes]
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     chosen_at: Revision = Revision(0)
     """The shard's revision when the leader chose the keys. A key that was written later is not evicted."""
 
@@ -42,16 +39,3 @@ class Evict(MaintenanceOperation):
         if self.namespace in namespaces.evicting:
             table.evict(self.keys, self.namespace, self.chosen_at)
             namespaces.stats[self.namespace].exhausted = not self.keys and namespaces.is_over_share(self.namespace)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the leader's term, the keys to evict and the revision at which they were chosen to `writer`, for the
-        Raft log.
-        """
-        MaintenanceOperation.encode(self, writer)
-        writer.parts.append(_REVISION.pack(self.chosen_at))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Evict":
-        """Reads an encoded command to evict keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        term, keys, namespace = read_maintenance(reader)
-        return Evict(term, keys, namespace, reader.unpack(_REVISION)[0])

@@ -6,12 +6,12 @@ keys in `indexes/expiry.py`.
 
 from dataclasses import dataclass
 
+from raftcache.formats import U32
 from raftcache.ids import Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.ttl import lifetime_after_use
-from raftcache.statemachine.operations.fields import FieldReader
-from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -26,7 +26,7 @@ class Expire(MaintenanceOperation):
 
     term: Term
     keys: list[bytes]
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
         """Removes those of the command's keys from `table` that are still stored and expired.
@@ -40,11 +40,6 @@ class Expire(MaintenanceOperation):
         else:
             table.remove(expired, self.namespace, ChangeKind.EXPIRED)
 
-    @staticmethod
-    def decode(reader: FieldReader) -> "Expire":
-        """Reads an encoded command to remove expired keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        return Expire(*read_maintenance(reader))
-
 
 @dataclass(slots=True)
 class Renew(MaintenanceOperation):
@@ -54,7 +49,7 @@ class Renew(MaintenanceOperation):
 
     term: Term
     keys: list[bytes]
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
         """Restarts the sliding TTL (one that reads extend) of each of the command's keys that has one and is not
@@ -64,8 +59,3 @@ class Renew(MaintenanceOperation):
             entry = table.stored_under(key, self.namespace)
             if entry is not None and entry.sliding_ms and table.if_alive(entry) is not None:
                 table.set_lifetime(entry.key, self.namespace, lifetime_after_use(entry, table.clock_ms))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Renew":
-        """Reads an encoded command to restart sliding TTLs from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        return Renew(*read_maintenance(reader))

@@ -1,23 +1,15 @@
 """The base class of the commands with which a shard's leader expires, renews, evicts or purges keys."""
 
 from collections.abc import Sequence
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
+from raftcache.formats import U32
 from raftcache.ids import Slot, Term
 from raftcache.statemachine.model.limits import check_key
-from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.keys import KeyTable
-
-_HEAD = Struct(">QH")
-"""The head of an encoded maintenance command: the leader's term and the number of keys.
-
-The key lengths and the keys follow.
-"""
 
 
 class MaintenanceOperation(Operation):
@@ -38,7 +30,7 @@ class MaintenanceOperation(Operation):
     """
     keys: list[bytes]
     """The stored keys, which for long keys differ from the keys that clients use (`model/long_keys.py`)."""
-    namespace: int
+    namespace: U32
 
     def execute(self, table: KeyTable) -> None:
         """Expires, renews, evicts or purges those of the leader's chosen keys in `table` that still qualify.
@@ -73,19 +65,3 @@ class MaintenanceOperation(Operation):
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its keys and their overhead."""
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the leader's term, the keys and their namespace to `writer`, for the Raft log."""
-        keys = self.keys
-        writer.write(body=(_HEAD.pack(self.term, len(keys)), encode_column(keys)), namespace=self.namespace)
-
-
-def read_maintenance(reader: FieldReader) -> tuple[Term, list[bytes], int]:
-    """Decodes the term, keys and namespace of a leader's command to expire, renew, evict or purge keys.
-
-    Raises: `MalformedBytes`, `struct.error`.
-    """
-    reader.allow(STAMPED | EXTENDED)
-    term, count = reader.unpack(_HEAD)
-    keys, reader.at = read_column(reader.data, reader.at, count)
-    return term, keys, reader.namespace

@@ -4,17 +4,17 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
+from raftcache.formats import U32
 from raftcache.ids import Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import STAMPED, VALUE, FieldReader, FieldWriter
-from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
-from raftcache.statemachine.tables.namespaces import ALLOCATION, QuotaAllocation
+from raftcache.statemachine.tables.namespaces import QuotaAllocation
 
 
 @dataclass(slots=True)
@@ -55,21 +55,6 @@ class SetNamespaces(SystemOperation):
         """Returns the approximate memory of this request in bytes, which grows with the number of namespaces."""
         return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allocation.shares))
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the list of namespaces and the shard's part of their quotas to `writer`, for the Raft log or for
-        another node.
-        """
-        writer.write(value=ALLOCATION.encode(self.allocation))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "SetNamespaces":
-        """Reads an encoded command to replace a shard's namespaces from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(STAMPED | VALUE)
-        return SetNamespaces(ALLOCATION.decode(reader.key_and_value()[1]))
-
 
 @dataclass(slots=True)
 class Purge(MaintenanceOperation):
@@ -77,7 +62,7 @@ class Purge(MaintenanceOperation):
 
     term: Term
     keys: list[bytes]
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
         """Deletes those of the command's keys that are still stored in `table`, but only if their namespace was
@@ -87,11 +72,3 @@ class Purge(MaintenanceOperation):
             keys = table.limit_by_record_bytes(self.keys, self.namespace)
             stored = [key for key in keys if table.stored_under(key, self.namespace) is not None]
             table.remove(stored, self.namespace, ChangeKind.DELETED)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Purge":
-        """Reads an encoded command to delete the keys of a dropped namespace from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        return Purge(*read_maintenance(reader))

@@ -5,10 +5,10 @@ page until the restore is over.
 """
 
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
+from raftcache.formats import U32
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESPACES, check_root, garbage_of_root
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
@@ -18,17 +18,9 @@ from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RE
 from raftcache.statemachine.model.results import InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_ttl
-from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-
-_HEAD = Struct(">QI")
-"""The head of an encoded `Restore`: its revision and the number of keys."""
-_KEY = Struct(">IIQQQ?")
-"""The head of an encoded `SavedKey`: key length, value length, version, expiry, sliding TTL, and whether the
-value is a root. Key and value follow.
-"""
 
 
 @dataclass(slots=True)
@@ -61,7 +53,7 @@ class Restore(Operation):
 
     revision: int
     keys: list[SavedKey]
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> InternalResult:
         """Writes the backup's keys to `table`.
@@ -133,36 +125,10 @@ class Restore(Operation):
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: the restored keys and values, and their overhead."""
-        return REQUEST_OVERHEAD_BYTES + sum([_KEY.size + len(saved.key) + len(saved.value) for saved in self.keys])
+        return REQUEST_OVERHEAD_BYTES + sum(
+            [KEY_OVERHEAD_BYTES + len(saved.key) + len(saved.value) for saved in self.keys]
+        )
 
     def write_count(self) -> int:
         """Returns the number of restored keys, each of which counts as one write in statistics."""
         return len(self.keys)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the restore's revision, and the backup's keys with their values, versions and TTLs, to `writer`, for
-        the Raft log or for another node.
-        """
-        body = [_HEAD.pack(self.revision, len(self.keys))]
-        for saved in self.keys:
-            numbers = _KEY.pack(
-                len(saved.key), len(saved.value), saved.version, saved.expire_at_ms, saved.sliding_ms, saved.is_root
-            )
-            body += (numbers, saved.key, saved.value)
-        writer.write(body=body, namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Restore":
-        """Reads an encoded command to load keys of a backup from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(STAMPED | EXTENDED)
-        revision, count = reader.unpack(_HEAD)
-        keys = []
-        for _ in range(count):
-            key_bytes, value_bytes, version, expire_at_ms, sliding_ms, is_root = reader.unpack(_KEY)
-            keys.append(
-                SavedKey(reader.take(key_bytes), reader.take(value_bytes), version, expire_at_ms, sliding_ms, is_root)
-            )
-        return Restore(revision, keys, reader.namespace)

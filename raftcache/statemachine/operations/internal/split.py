@@ -16,19 +16,14 @@ Rules of this file:
 """
 
 from dataclasses import dataclass, replace
-from struct import Struct
-from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.formats import Format, MalformedBytes
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
 from raftcache.statemachine.model.limits import check_ranges
-from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import Failure, InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
-from raftcache.statemachine.operations.fields import STAMPED, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
@@ -40,12 +35,10 @@ from raftcache.statemachine.tables.namespaces import (
 )
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
-_IMPORT: Final = Struct(">QQQIB")
-_CHECKSUM: Final = Struct(">Q16s")
-_CLOSE: Final = Struct(">IHQ")
-_ABORT: Final = Struct(">I")
-_OPEN: Final = Struct(">IHHHHQQ")
-_INHERITED: Final = Format("the namespaces of a parent", tuple[QuotaAllocation, list[NamespaceTotals]])
+
+def copy_checksum(record_count: int, state_hash: int) -> bytes:
+    """Returns the bytes by which a child is compared with its part of the parent."""
+    return record_count.to_bytes(8, "big") + state_hash.to_bytes(HASH_BYTES, "big")
 
 
 class SplitOperation(Operation):
@@ -95,8 +88,13 @@ class ImportRecords(SplitOperation):
     record_keys: list[bytes]
     records: list[bytes]
     """The record of each key, byte for byte as the parent stores it. An empty one means that the key is absent."""
-    checksum: tuple[int, int] | None = None
-    """The number of records and the state hash that the new shard must have afterwards, or None if more will come."""
+    checksum: bytes | None = None
+    """The `copy_checksum` that the new shard must have afterwards, or None if more will come."""
+
+    def check_fields(self) -> None:
+        """Raises `ValueError` unless each key has a record."""
+        if len(self.record_keys) != len(self.records):
+            raise ValueError(f"it has {len(self.record_keys)} keys and {len(self.records)} records")
 
     @staticmethod
     def grows() -> bool:
@@ -126,35 +124,14 @@ class ImportRecords(SplitOperation):
                 table.import_record(key, record or None)
         hashes = table.hashes
         return InternalResult(
-            table.revision, self.checksum is None or self.checksum == (hashes.record_count(), hashes.total())
+            table.revision,
+            self.checksum is None or self.checksum == copy_checksum(hashes.record_count(), hashes.total()),
         )
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its keys and records, and their overhead."""
         size = sum(map(len, self.record_keys)) + sum(map(len, self.records))
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.records) + size
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the copied records and their place in the sequence to `writer`, for the log or for another node."""
-        body = [_IMPORT.pack(self.term, self.number, self.revision, len(self.records), self.checksum is not None)]
-        if self.checksum is not None:
-            body.append(_CHECKSUM.pack(self.checksum[0], self.checksum[1].to_bytes(HASH_BYTES, "big")))
-        writer.write(body=(*body, encode_column(self.record_keys), encode_column(self.records)))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "ImportRecords":
-        """Reads an encoded command to copy records into a new shard. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED)
-        term, number, revision, count, has_checksum = reader.unpack(_IMPORT)
-        if has_checksum > 1:
-            raise MalformedBytes(f"operation before {reader.at}: {has_checksum} is neither true nor false")
-        checksum = None
-        if has_checksum:
-            record_count, state_hash = reader.unpack(_CHECKSUM)
-            checksum = record_count, int.from_bytes(state_hash, "big")
-        record_keys, reader.at = read_column(reader.data, reader.at, count)
-        records, reader.at = read_column(reader.data, reader.at, count)
-        return ImportRecords(term, number, revision, record_keys, records, checksum)
 
 
 @dataclass(slots=True)
@@ -184,17 +161,6 @@ class CloseShard(SplitOperation):
             ownership.phase, ownership.split, ownership.split_at = ShardPhase.CLOSED, self.split, self.at
         return InternalResult(table.revision, closes)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the split's id, its slot and the compared log index to `writer`, for the log."""
-        writer.write(body=(_CLOSE.pack(self.split, self.at, self.after),))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "CloseShard":
-        """Reads an encoded command to close a shard. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED)
-        split, at, after = reader.unpack(_CLOSE)
-        return CloseShard(split, at, after)
-
 
 @dataclass(slots=True)
 class AbortSplit(SplitOperation):
@@ -214,16 +180,6 @@ class AbortSplit(SplitOperation):
         if is_open:
             ownership.aborted_split = max(ownership.aborted_split, self.split)
         return InternalResult(table.revision, is_open)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the split's id to `writer`, for the log."""
-        writer.write(body=(_ABORT.pack(self.split),))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "AbortSplit":
-        """Reads an encoded command to abort a split. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED)
-        return AbortSplit(reader.unpack(_ABORT)[0])
 
 
 @dataclass(slots=True)
@@ -246,6 +202,11 @@ class OpenShard(SplitOperation):
     """The parent's namespaces, and its share of their quotas."""
     totals: list[NamespaceTotals]
     """The parent's usage and counters for each namespace of `allocation`, in the same order."""
+
+    def check_fields(self) -> None:
+        """Raises `ValueError` unless each namespace has its totals."""
+        if len(self.totals) != len(self.allocation.shares):
+            raise ValueError(f"{len(self.allocation.shares)} namespaces have {len(self.totals)} totals")
 
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
@@ -310,18 +271,3 @@ class OpenShard(SplitOperation):
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes, which grows with the namespaces."""
         return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.totals))
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the new shard's slots and all that it inherits to `writer`, for the log or for another node."""
-        head = _OPEN.pack(self.parent, *self.parent_slots, *self.slots, self.revision, self.clock_ms)
-        writer.write(value=_INHERITED.encode((self.allocation, self.totals)), body=(head,))
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "OpenShard":
-        """Reads an encoded command to open a new shard. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | VALUE)
-        parent, parent_lo, parent_hi, lo, hi, revision, clock_ms = reader.unpack(_OPEN)
-        allocation, totals = _INHERITED.decode(reader.key_and_value()[1])
-        if len(totals) != len(allocation.shares):
-            raise MalformedBytes(f"{len(allocation.shares)} namespaces have {len(totals)} totals")
-        return OpenShard(parent, (parent_lo, parent_hi), (lo, hi), revision, clock_ms, allocation, totals)

@@ -1,17 +1,13 @@
 """The operations on a shard's client sessions, which `StateMachine` executes, and their base class."""
 
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_integer
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import Operation
-
-_SESSION = Struct(">Q")
 
 
 class SystemOperation(Operation):
@@ -59,16 +55,6 @@ class OpenSession(_SessionOperation):
 
     requester: Requester = ANONYMOUS
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the new session's owner to `writer`, for the Raft log or for another node."""
-        writer.write(requester=self.requester)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "OpenSession":
-        """Reads an encoded request to open a client session. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED)
-        return OpenSession(reader.requester())
-
 
 @dataclass(slots=True)
 class CloseSession(_SessionOperation):
@@ -84,17 +70,3 @@ class CloseSession(_SessionOperation):
         """
         check_integer("session", self.session, lo=1)
         return SHARD_WIDE
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the session's id and the requester to `writer`, for the Raft log or for another node."""
-        writer.write(body=(_SESSION.pack(self.session),), requester=self.requester)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "CloseSession":
-        """Reads an encoded request to close a client session from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(STAMPED)
-        requester = reader.requester()
-        return CloseSession(reader.unpack(_SESSION)[0], requester)

@@ -1,22 +1,19 @@
 """`Append`: add bytes to the end of a value."""
 
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import ValueTooLarge
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_value, describe_key
 from raftcache.statemachine.model.results import AppendResult
 from raftcache.statemachine.model.ttl import TtlKind
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.write_set import WriteSet
-
-_LIMIT = Struct(">I")
 
 
 @dataclass(slots=True)
@@ -30,8 +27,8 @@ class Append(TimedWrite):
     value: bytes
     ttl_ms: int = 0
     ttl_kind: TtlKind = TtlKind.FIXED
-    namespace: int = DEFAULT_NAMESPACE
-    value_bytes_max: int = VALUE_BYTES_CEILING
+    namespace: U32 = DEFAULT_NAMESPACE
+    value_bytes_max: U32 = VALUE_BYTES_CEILING
     """The largest allowed value after the append.
 
     `check` lowers it to the gateway's setting, which thus reaches all replicas through the log.
@@ -69,20 +66,3 @@ class Append(TimedWrite):
             )
         state.put(self.key, value, self.lifetime_if_new(state, entry))
         return AppendResult(state.revision, len(value))
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key, the appended bytes, the TTL and the size limit to `writer`, for the Raft log or for another
-        node.
-        """
-        body = (_LIMIT.pack(self.value_bytes_max),)
-        writer.write(
-            self.key, self.value, body=body, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Append":
-        """Reads an encoded append to a key's value from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL | KEY | VALUE)
-        (bytes_max,) = reader.unpack(_LIMIT)
-        key, value = reader.key_and_value()
-        return Append(key, value, reader.ttl_ms, reader.ttl_kind(), reader.namespace, bytes_max)

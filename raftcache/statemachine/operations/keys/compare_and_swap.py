@@ -1,9 +1,9 @@
 """`CompareAndSwap`: write a key if its value is the expected one."""
 
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
@@ -12,14 +12,9 @@ from raftcache.statemachine.model.limits import check_value
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.write_set import WriteSet
-
-_LENGTH = Struct(">I")
-_EXPECTED = 0x01
-"""The flag which says that an expected value follows. Without it the key must be absent."""
 
 
 @dataclass(slots=True)
@@ -34,10 +29,10 @@ class CompareAndSwap(TimedWrite):
     value: bytes
     ttl_ms: int = 0
     lease: int = 0
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
     requester: Requester = ANONYMOUS
-    """The user who has sent the write. It matters, and is encoded, only if there is a `lease`."""
+    """The user who has sent the write. It matters only if there is a `lease`."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Validates the key, the new and the expected value, the TTL and the lease, and returns the key's slot.
@@ -75,34 +70,3 @@ class CompareAndSwap(TimedWrite):
         state.require_lease(self.lease, self.requester)
         state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
         return WriteResult(state.revision)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key, the new and the expected value, the TTL and the lease to `writer`, for the Raft log or for
-        another node.
-        """
-        expected = self.expected
-        writer.write(
-            self.key,
-            self.value,
-            flags=0 if expected is None else _EXPECTED,
-            body=() if expected is None else (_LENGTH.pack(len(expected)), expected),
-            namespace=self.namespace,
-            ttl_ms=self.ttl_ms,
-            ttl_kind=self.ttl_kind,
-            lease=self.lease,
-            requester=self.requester if self.lease else None,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "CompareAndSwap":
-        """Reads an encoded compare-and-swap from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL | LEASE | KEY | VALUE | _EXPECTED)
-        requester = reader.requester() if reader.lease else ANONYMOUS
-        expected = None
-        if reader.present & _EXPECTED:
-            (size,) = reader.unpack(_LENGTH)
-            expected = reader.take(size)
-        key, value = reader.key_and_value()
-        return CompareAndSwap(
-            key, expected, value, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind(), requester
-        )

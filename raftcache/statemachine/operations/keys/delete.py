@@ -3,20 +3,17 @@
 from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.operations.conditions import (
-    RETURN_PREVIOUS,
     ConditionalWrite,
     Conditions,
     all_hold,
     conditions_bytes,
-    encode_conditions,
-    read_conditions,
 )
-from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, KEY, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -33,7 +30,7 @@ class Delete(ConditionalWrite):
     key: bytes
     conditions: Conditions = ()
     return_previous: bool = False
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     @staticmethod
     def grows() -> bool:
@@ -68,22 +65,3 @@ class Delete(ConditionalWrite):
             return WriteResult(state.revision)
         state.put(self.key, None)
         return WriteResult(state.revision, True, entry if self.return_previous else None, None, True)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key to delete, the conditions and the options to `writer`, for the Raft log or for another
-        node.
-        """
-        writer.write(
-            self.key,
-            flags=RETURN_PREVIOUS if self.return_previous else 0,
-            conditions=encode_conditions(self.conditions),
-            namespace=self.namespace,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Delete":
-        """Reads an encoded delete of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | CONDITIONED | KEY | RETURN_PREVIOUS)
-        conditions = read_conditions(reader)
-        key, _ = reader.key_and_value()
-        return Delete(key, conditions, bool(reader.present & RETURN_PREVIOUS), reader.namespace)

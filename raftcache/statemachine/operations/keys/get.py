@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
+from raftcache.formats import U32, Local
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import GetResult
 from raftcache.statemachine.model.ttl import TtlKind, needs_renewal
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, TTL_MS, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KeyOperation
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -16,13 +16,13 @@ class Get(KeyOperation):
     """An operation that reads one key. Result: a `GetResult`, or a `Failure` if the key holds a collection."""
 
     key: bytes
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     max_age_ms: int = 0
     """The staleness that a stale read accepts, in milliseconds; 0 accepts any.
 
     A replica that may be staler passes the read to the leader.
     """
-    any_type: bool = False
+    any_type: Local[bool] = False
     """Whether a key that holds a collection is returned too. It is not encoded, and so holds only for a local read."""
 
     @staticmethod
@@ -46,17 +46,3 @@ class Get(KeyOperation):
             state.set_lifetime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
             entry = state.get(self.key)
         return GetResult(state.revision, entry)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key to read and the accepted staleness to `writer`, for another node or as part of a
-        transaction.
-        """
-        # The maximum age is encoded in the field that writes use for their TTL.
-        writer.write(self.key, namespace=self.namespace, ttl_ms=self.max_age_ms)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Get":
-        """Reads an encoded get of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED | TTL_MS | KEY)
-        key, _ = reader.key_and_value()
-        return Get(key, reader.namespace, reader.ttl_ms)

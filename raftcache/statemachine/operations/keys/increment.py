@@ -1,27 +1,20 @@
 """`Increment`: add to the number at a key."""
 
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import MalformedBytes
+from raftcache.formats import I64, U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_integer, describe_key
 from raftcache.statemachine.model.results import IncrementResult, KeyEntry, OutOfBoundsResult
 from raftcache.statemachine.model.ttl import TtlKind
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.tables.write_set import WriteSet
 
 INTEGER_DIGITS_MAX = len(str(INTEGER_MIN))
-
-_NUMBERS = Struct(">qq")
-"""A pair of numbers in an encoded increment: first delta and initial value, then optionally minimum and maximum."""
-_BOUNDED = 0x01
-"""The flag which says that an encoded increment has a minimum and a maximum."""
 
 
 @dataclass(slots=True)
@@ -35,13 +28,13 @@ class Increment(TimedWrite):
     """
 
     key: bytes
-    delta: int = 1
-    initial: int = 0
-    namespace: int = DEFAULT_NAMESPACE
+    delta: I64 = 1
+    initial: I64 = 0
+    namespace: U32 = DEFAULT_NAMESPACE
     ttl_ms: int = 0
     ttl_kind: TtlKind = TtlKind.FIXED
-    minimum: int = INTEGER_MIN
-    maximum: int = INTEGER_MAX
+    minimum: I64 = INTEGER_MIN
+    maximum: I64 = INTEGER_MAX
 
     def has_conditions(self) -> bool:
         """Returns whether the increment has a minimum or a maximum."""
@@ -88,31 +81,6 @@ class Increment(TimedWrite):
             return OutOfBoundsResult(state.revision, entry)
         state.put(self.key, b"%d" % number, self.lifetime_if_new(state, entry))
         return IncrementResult(state.revision, number)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key, the delta, the initial value, the TTL and any bounds to `writer`, for the Raft log or for
-        another node.
-        """
-        flags, body = 0, [_NUMBERS.pack(self.delta, self.initial)]
-        if self.has_conditions():
-            flags = _BOUNDED
-            body.append(_NUMBERS.pack(self.minimum, self.maximum))
-        writer.write(
-            self.key, flags=flags, body=body, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Increment":
-        """Reads an encoded increment from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL | KEY | _BOUNDED)
-        delta, initial = reader.unpack(_NUMBERS)
-        increment = Increment(b"", delta, initial, reader.namespace, reader.ttl_ms, reader.ttl_kind())
-        if reader.present & _BOUNDED:
-            increment.minimum, increment.maximum = reader.unpack(_NUMBERS)
-            if not increment.has_conditions():
-                raise MalformedBytes(f"increment before {reader.at}: bounds that bound nothing")
-        increment.key, _ = reader.key_and_value()
-        return increment
 
 
 def number_of(entry: KeyEntry) -> int:

@@ -2,12 +2,11 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct, pack, unpack_from
 from typing import Final
 
 from raftcache.config.settings import KEY_BYTES_CEILING, VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import MalformedBytes
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
@@ -18,36 +17,16 @@ from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind, check_ttl
 from raftcache.statemachine.operations.conditions import (
-    RETURN_PREVIOUS,
     ConditionalWrite,
     Conditions,
     all_hold,
     conditions_bytes,
-    encode_conditions,
-    read_conditions,
-)
-from raftcache.statemachine.operations.fields import (
-    CONDITIONED,
-    EXTENDED,
-    KEY,
-    LEASE,
-    STAMPED,
-    TTL,
-    TTL_MS,
-    VALUE,
-    FieldReader,
-    FieldWriter,
 )
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.write_set import WriteSet
 
 PUT_OVERHEAD_BYTES: Final = 128
 """The approximate memory of each put in a `PutMany`, beyond its key and value."""
-
-NUMBERED: Final = 0x01
-"""The flag of an encoded `PutMany` whose puts are separate commands, numbered consecutively from its session stamp."""
-
-_COUNT = Struct(">I")
 
 
 @dataclass(slots=True)
@@ -63,10 +42,10 @@ class Put(ConditionalWrite):
     return_previous: bool = False
     ttl_ms: int = 0
     lease: int = 0
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
     requester: Requester = ANONYMOUS
-    """The user who has sent the write. It matters, and is encoded, only if there is a `lease`."""
+    """The user who has sent the write. It matters only if there is a `lease`."""
 
     def is_plain(self) -> bool:
         """Returns whether this put can take the fast path: it has only a valid key, value and fixed TTL, and no other
@@ -124,40 +103,6 @@ class Put(ConditionalWrite):
         state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
         return WriteResult(state.revision, True, entry if self.return_previous else None)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key, value, conditions, TTL and lease to `writer`, for the Raft log or for another node."""
-        writer.write(
-            self.key,
-            self.value,
-            flags=RETURN_PREVIOUS if self.return_previous else 0,
-            conditions=encode_conditions(self.conditions),
-            namespace=self.namespace,
-            ttl_ms=self.ttl_ms,
-            ttl_kind=self.ttl_kind,
-            lease=self.lease,
-            requester=self.requester if self.lease else None,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Put":
-        """Reads an encoded put of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL | LEASE | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
-        conditions = read_conditions(reader)
-        requester = reader.requester() if reader.lease else ANONYMOUS
-        key, value = reader.key_and_value()
-        previous = bool(reader.present & RETURN_PREVIOUS)
-        return Put(
-            key,
-            value,
-            conditions,
-            previous,
-            reader.ttl_ms,
-            reader.lease,
-            reader.namespace,
-            reader.ttl_kind(),
-            requester,
-        )
-
 
 @dataclass(slots=True)
 class PutMany(Operation):
@@ -165,8 +110,7 @@ class PutMany(Operation):
 
     They are applied in order, each at its own revision, as if sent alone.
 
-    A batch thus needs only one request, one command and one result. It is encoded by column, which is faster: the count
-    (u32), all key lengths (u32), all value lengths (u32), all keys, and all values.
+    A batch thus needs only one request, one command and one result.
 
     Result: a `PutManyResult`.
     """
@@ -176,7 +120,12 @@ class PutMany(Operation):
     """The value of each key in `keys`, in the same order."""
     ttl_ms: int = 0
     """The fixed TTL of every key, or 0 for the namespace's default."""
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
+
+    def check_fields(self) -> None:
+        """Raises `ValueError` unless there are keys, and a value for each."""
+        if not self.keys or len(self.keys) != len(self.values):
+            raise ValueError(f"it has {len(self.keys)} keys and {len(self.values)} values")
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """Checks that there is at least one key and a value for each, validates them and the TTL, and returns
@@ -213,40 +162,3 @@ class PutMany(Operation):
     def write_count(self) -> int:
         """Returns the number of puts in the batch, each of which counts as one write in statistics."""
         return len(self.keys)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes all keys and values and their common TTL to `writer` as one operation, for the Raft log or for another
-        node.
-        """
-        self.encode_with(writer, 0)
-
-    def encode_with(self, writer: FieldWriter, flags: int) -> None:
-        """Writes all keys and values and their common TTL to `writer`, with the given `flags`.
-
-        The flag `NUMBERED` gives each put its own sequence number in the client's session.
-
-        Raises: `ValueError` if the batch is empty or lacks values.
-        """
-        keys, values = self.keys, self.values
-        count = len(keys)
-        if not count or count != len(values):
-            raise ValueError(f"many puts of {count} keys and {len(values)} values cannot be encoded")
-        lengths = pack(f">{2 * count}I", *map(len, keys), *map(len, values))
-        writer.write(
-            flags=flags,
-            body=(_COUNT.pack(count), lengths, *keys, *values),
-            ttl_ms=self.ttl_ms,
-            namespace=self.namespace,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "PutMany":
-        """Reads an encoded batch of puts from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED | TTL_MS | (STAMPED | NUMBERED if reader.present & STAMPED else 0))
-        (count,) = reader.unpack(_COUNT)
-        if not count:
-            raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")
-        lengths: tuple[int, ...] = unpack_from(f">{2 * count}I", reader.data, reader.at)
-        reader.at += 8 * count
-        parts = [reader.take(size) for size in lengths]
-        return PutMany(parts[:count], parts[count:], reader.ttl_ms, reader.namespace)

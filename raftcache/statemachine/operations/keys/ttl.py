@@ -1,20 +1,17 @@
 """`Touch` sets or removes a key's TTL, and `TimeToLive` reads how much of it is left."""
 
 from dataclasses import dataclass
-from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import GetResult, WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import KeyOperation
 from raftcache.statemachine.tables.write_set import WriteSet
-
-_RETURN_ENTRY: Final = 0x01
 
 
 @dataclass(slots=True)
@@ -30,7 +27,7 @@ class Touch(TimedWrite):
     ttl_ms: int = 0
     ttl_kind: TtlKind = TtlKind.FIXED
     return_entry: bool = False
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     @staticmethod
     def grows() -> bool:
@@ -65,18 +62,6 @@ class Touch(TimedWrite):
             state.touches = state.touches or self.ttl_kind is not TtlKind.KEEP
         return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the key and its new TTL to `writer`, for the Raft log or for another node."""
-        flags = _RETURN_ENTRY if self.return_entry else 0
-        writer.write(self.key, flags=flags, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Touch":
-        """Reads an encoded change of a key's TTL from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED | TTL | KEY | _RETURN_ENTRY)
-        key, _ = reader.key_and_value()
-        return Touch(key, reader.ttl_ms, reader.ttl_kind(), bool(reader.present & _RETURN_ENTRY), reader.namespace)
-
 
 @dataclass(slots=True)
 class TimeToLive(KeyOperation):
@@ -88,7 +73,7 @@ class TimeToLive(KeyOperation):
     """
 
     key: bytes
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     @staticmethod
     def writes() -> bool:
@@ -107,13 +92,3 @@ class TimeToLive(KeyOperation):
         """
         entry = state.get(self.key)
         return GetResult(state.revision, None if entry is None else entry.without_value())
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "TimeToLive":
-        """Reads an encoded request for a key's remaining TTL from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(EXTENDED | KEY)
-        key, _ = reader.key_and_value()
-        return TimeToLive(key, reader.namespace)

@@ -13,11 +13,11 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
-from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -41,7 +41,7 @@ class DeleteKeys(Operation):
 
     packed_keys: bytes
     """The concatenation of `pack_key` of each key. A key may occur more than once."""
-    namespace: int
+    namespace: U32
 
     def keys(self) -> Iterator[bytes]:
         """Yields the keys to delete, in order."""
@@ -96,13 +96,3 @@ class DeleteKeys(Operation):
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         """Returns an upper bound for the number of keys, each of which takes one byte in the result."""
         return len(self.packed_keys) // _LENGTH_BYTES
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the keys to delete and their namespace to `writer`, for the Raft log or for another node."""
-        writer.write(body=(_LENGTH.pack(len(self.packed_keys)), self.packed_keys), namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "DeleteKeys":
-        """Reads an encoded delete of a list of keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED)
-        return DeleteKeys(reader.take(reader.unpack(_LENGTH)[0]), reader.namespace)

@@ -5,23 +5,18 @@ A gateway scans the range, and then deletes the keys that it found.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
+from raftcache.formats import U32
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_asked_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
-from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import DeleteManyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
-from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-
-_HEAD = Struct(">QH")
-"""The head of an encoded `DeleteMany`: its revision and the number of keys. The key lengths and the keys follow."""
 
 
 @dataclass(slots=True)
@@ -35,7 +30,7 @@ class DeleteMany(Operation):
 
     keys: list[bytes]
     as_of: Revision
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> DeleteManyResult:
         """Deletes the keys from `table`, and returns their number.
@@ -76,18 +71,3 @@ class DeleteMany(Operation):
     def write_count(self) -> int:
         """Returns the number of keys to delete, each of which counts as one write in statistics."""
         return len(self.keys)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the keys to delete, and the revision at which they must have existed, to `writer`, for the Raft log or
-        for another node.
-        """
-        keys = self.keys
-        writer.write(body=(_HEAD.pack(self.as_of, len(keys)), encode_column(keys)), namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "DeleteMany":
-        """Reads an encoded delete of many keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(STAMPED | EXTENDED)
-        as_of, count = reader.unpack(_HEAD)
-        keys, reader.at = read_column(reader.data, reader.at, count)
-        return DeleteMany(keys, as_of, reader.namespace)

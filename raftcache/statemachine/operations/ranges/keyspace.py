@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
@@ -18,7 +18,6 @@ from raftcache.statemachine.model.results import (
     Result,
 )
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KeyAccess, Operation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
@@ -32,16 +31,13 @@ This limit, like `PAGE_KEYS_MAX`, takes a few milliseconds.
 PAGE_KEY_BYTES_MAX: Final = 128 << 10
 """The bytes of keys at which a page ends, because the caller matches them against a pattern in one step."""
 
-_PAGE = Struct(">QQQ")
-_DRAW = Struct(">Q")
-
 
 class KeyspaceRead(Operation):
     """The base class of reads that concern all keys of one namespace in one shard."""
 
     __slots__ = ()
 
-    namespace: int
+    namespace: U32
 
     def read(self, table: KeyTable) -> Result:
         """Executes the read on the shard's keys, and returns its result. Raises: `Corruption`."""
@@ -70,7 +66,7 @@ class KeyspaceRead(Operation):
 class CountKeys(KeyspaceRead):
     """A read that counts the keys of one namespace in one shard. Result: a `KeyCountResult`."""
 
-    namespace: int
+    namespace: U32
 
     def read(self, table: KeyTable) -> KeyCountResult:
         used = table.namespaces.usage(self.namespace)
@@ -78,16 +74,6 @@ class CountKeys(KeyspaceRead):
         return KeyCountResult(
             table.revision, used.keys, used.expiring, used.record_bytes, stats.expirations, stats.evictions
         )
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the namespace whose keys are counted to `writer`, for another node."""
-        writer.write(namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "CountKeys":
-        """Reads an encoded request to count a namespace's keys from `reader`. Raises: `MalformedBytes`."""
-        reader.allow(EXTENDED)
-        return CountKeys(reader.namespace)
 
 
 @dataclass(slots=True)
@@ -104,7 +90,7 @@ class ListKeys(KeyspaceRead):
     lo: int
     hi: int
     limit: int
-    namespace: int
+    namespace: U32
 
     def read(self, table: KeyTable) -> ListKeysResult:
         """Returns one page of keys.
@@ -147,20 +133,6 @@ class ListKeys(KeyspaceRead):
                 page.entries.append(entry)
         return self.hi
 
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the range of scan cursors, the page size and the namespace to `writer`, for another node."""
-        writer.write(body=(_PAGE.pack(self.lo, self.hi, self.limit),), namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "ListKeys":
-        """Reads an encoded request for one page of a Redis SCAN from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(EXTENDED)
-        lo, hi, limit = reader.unpack(_PAGE)
-        return ListKeys(lo, hi, limit, reader.namespace)
-
 
 @dataclass(slots=True)
 class PickKey(Operation):
@@ -171,7 +143,7 @@ class PickKey(Operation):
     """
 
     draw: int
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     lo: bytes = b""
     hi: bytes | None = None
 
@@ -207,15 +179,3 @@ class PickKey(Operation):
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one read range that covers all keys that may be picked."""
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the namespace, the key range and the random number that selects a key to `writer`, for another node."""
-        writer.write(self.lo, self.hi or b"", body=(_DRAW.pack(self.draw),), namespace=self.namespace)
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "PickKey":
-        """Reads an encoded request for a random key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED | KEY | VALUE)
-        (draw,) = reader.unpack(_DRAW)
-        lo, hi = reader.key_and_value()
-        return PickKey(draw, reader.namespace, lo, hi or None)

@@ -2,24 +2,16 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, KeyTooLong
-from raftcache.formats import MalformedBytes
+from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
-
-_BOUNDED = 0x01
-_KEYS_ONLY = 0x02
-_COUNT_ONLY = 0x04
-_LIMITS = Struct(">QQH")
-"""The body of an encoded scan: the most entries, the most bytes, and the length of `start`, which follows."""
 
 
 @dataclass(slots=True)
@@ -36,7 +28,7 @@ class Scan(Operation):
     bytes_max: int = 1 << 20
     keys_only: bool = False
     count_only: bool = False
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: U32 = DEFAULT_NAMESPACE
     start: bytes = b""
     """The stored key at which the page begins, from the `next_key` of the previous page. It is empty at first."""
 
@@ -93,31 +85,3 @@ class Scan(Operation):
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         """Returns the scan's own byte limit for one page, as the bound for the bytes of values in its result."""
         return self.bytes_max
-
-    def encode(self, writer: FieldWriter) -> None:
-        """Writes the scan's key range, page limits and options to `writer`, for another node."""
-        flags = (_KEYS_ONLY if self.keys_only else 0) | (_COUNT_ONLY if self.count_only else 0)
-        writer.write(
-            self.lo,
-            self.hi or b"",
-            flags=flags if self.hi is None else flags | _BOUNDED,
-            body=(_LIMITS.pack(self.limit, self.bytes_max, len(self.start)), self.start),
-            namespace=self.namespace,
-        )
-
-    @staticmethod
-    def decode(reader: FieldReader) -> "Scan":
-        """Reads an encoded request for one page of a range scan from `reader`.
-
-        Raises: `MalformedBytes`, `struct.error`.
-        """
-        reader.allow(EXTENDED | KEY | VALUE | _BOUNDED | _KEYS_ONLY | _COUNT_ONLY)
-        limit, bytes_max, start_bytes = reader.unpack(_LIMITS)
-        start = reader.take(start_bytes)
-        lo, hi = reader.key_and_value()
-        found = reader.present
-        if hi and not found & _BOUNDED:
-            raise MalformedBytes(f"scan before {reader.at}: an end without the flag that announces it")
-        bound = hi if found & _BOUNDED else None
-        keys_only, count_only = bool(found & _KEYS_ONLY), bool(found & _COUNT_ONLY)
-        return Scan(lo, bound, limit, bytes_max, keys_only, count_only, reader.namespace, start)
