@@ -9,7 +9,7 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import NamespaceChanged, PreconditionFailed, Unavailable
+from raftcache.errors import NamespaceChanged, Overloaded, PreconditionFailed, Unavailable
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.ids import ShardId
 from raftcache.shard.request import Request
@@ -103,6 +103,21 @@ def test_an_outdated_command_is_not_committed_along_with_current_ones(monkeypatc
     monkeypatch.undo()
     assert [[1]] * 3 == [wire.replies(1) for wire in wires]
     assert ([b"b"], 2) == (scene.wire.call("HKEYS h"), wires[0].call("HLEN h"))
+
+
+def test_keys_that_is_retried_after_a_conversion_lists_the_new_database() -> None:
+    """It has looked the database up before the conversion, and its node has the new mapping at the retry."""
+    scene = Scene()
+    scene.wire.call("SET only-old 1")
+    scene.third.forward_all_reads()
+    wire = scene.servers.connect(scene.third)
+    scene.nodes.hold_calls = lambda call: call.kind == FORWARD.number and not scene.nodes.held
+    wire.send("KEYS *")
+    scene.nodes.run()
+    (scan,) = scene.nodes.held
+    scene.convert()
+    scan.answer(Overloaded("try again"))
+    assert [[b"price"]] == wire.replies(1)
 
 
 def test_a_range_delete_spares_the_original_of_a_conversion() -> None:
