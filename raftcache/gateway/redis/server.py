@@ -112,7 +112,7 @@ class RedisServer:
         self._cluster_table = CommandTable()
         self._cluster_table.add(self.commands + cluster.COMMANDS)
         self._executor = LeaderExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
-        env.rpc.serve_deferred(LEADER_CALL, self._executor.on_call)
+        env.rpc.serve_direct(LEADER_CALL, self._executor.on_call)
         self._waiters = WaiterRegistry(env)
         self._executor.on_written = self._waiters.on_written
         env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import InvalidRequest, OutcomeUnknown, RaftCacheError, Unavailable
@@ -71,6 +71,7 @@ class RpcEndpoint:
         self._clock = clock
         self._observer = observer
         self._handlers: dict[int, _RawHandler] = {}
+        self._direct_handlers: dict[int, Callable[[NodeId, Any, OnResponse[Any]], None]] = {}
 
     # --- Calling ------------------------------------------------------------------------------------------------------
 
@@ -87,6 +88,12 @@ class RpcEndpoint:
         A request to this node itself goes straight to the handler, so `on_response` may run before this returns.
         `deadline_ns` is a time of the monotonic clock, and replaces the RPC's timeout.
         """
+        if node == self._node and rpc.number in self._direct_handlers:
+            try:
+                self._direct_handlers[rpc.number](node, request, on_response)
+            except RaftCacheError as error:
+                on_response(error)
+            return
         payload, on_reply = rpc.request.encode(request), partial(self._on_reply, node, rpc, on_response)
         if node == self._node:
             self.on_request(node, rpc.number, payload, on_reply)
@@ -199,6 +206,13 @@ class RpcEndpoint:
                 respond_once(self._error_for_caller(from_node, rpc.number, error))
 
         self._register(rpc.number, on_request)
+
+    def serve_direct(self, rpc: Rpc[bytes, bytes], handler: _RawHandler) -> None:
+        """Does what `serve_deferred` does, for a hot path: this node's own calls skip the checks, which take 2 us. So
+        the handler must give exactly one outcome.
+        """
+        self.serve_deferred(rpc, handler)
+        self._direct_handlers[rpc.number] = handler
 
     def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: OnResponse[bytes]) -> None:
         """Serves an encoded request from the network. `respond` is called once, with the encoded response or an error."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec import Struct, msgpack
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import InvalidRequest, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.errors import InvalidRequest, OutcomeUnknown, Overloaded, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse, RpcEndpoint, ignore_response
@@ -258,6 +258,22 @@ def test_number_that_is_taken_or_no_byte_is_refused(number: int) -> None:
     """Declaring an RPC with a number that is taken or does not fit a byte raises `ValueError`."""
     with pytest.raises(ValueError, match=str(number)):
         Rpc(number, int, int, timeout_ms=1)
+
+
+def test_direct_handler_serves_its_own_node_and_others_alike() -> None:
+    """Both get the response, or the error that the handler raises."""
+
+    def echo(from_node: NodeId, request: bytes, respond: OnResponse[bytes]) -> None:
+        if not request:
+            raise Overloaded("later")
+        respond(request)
+
+    pair = Pair()
+    pair.server.serve_direct(ECHO, echo)
+    for request in (b"x", b""):
+        pair.server.call(SERVER, ECHO, request, pair.outcomes.append)
+        pair.server.on_request(CLIENT, ECHO.number, request, pair.outcomes.append)
+    assert [bytes, bytes, Overloaded, Overloaded] == [type(outcome) for outcome in pair.outcomes]
 
 
 def test_second_handler_is_refused() -> None:

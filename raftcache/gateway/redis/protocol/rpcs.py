@@ -60,7 +60,9 @@ SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout
 """Either renews the sender's lease and returns an empty list, or returns the nodes that may have a lease."""
 
 PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
-"""Delivers messages to the receiver's subscribers, and returns the number of deliveries."""
+"""Delivers messages to the receiver's subscribers, and returns the number of deliveries. Each is a packed list of
+kind, channel and text, as sessions store the messages of scripts.
+"""
 
 
 class SubscriberQuery(Struct, array_like=True):
