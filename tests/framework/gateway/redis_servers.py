@@ -23,14 +23,18 @@ from raftcache.auth.roles import Role
 from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientListener
+from raftcache.gateway.redis.blocking import messages
 from raftcache.gateway.redis.connection import RedisConnection
+from raftcache.gateway.redis.protocol import rpcs
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.ids import ShardId
 from raftcache.server.listeners import build_routes
+from raftcache.shard.rpc.declaration import Rpc
 from tests.framework.auth import AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, RecordedRpc
 
+REDIS_RPCS = {name: rpc for name, rpc in (vars(rpcs) | vars(messages)).items() if isinstance(rpc, Rpc)}
 Words = str | Sequence[bytes]
 LONG_DEADLINE = RedisSection(deadline_ms=20_000)
 LIMITS = LimitsSection()
@@ -131,7 +135,7 @@ class RedisServers:
         first.close()
 
     def attach(self, node: InProcessNode) -> None:
-        """Creates the Redis server of a node that has started."""
+        """Creates the Redis server of a node that has started, in place of any that it has."""
         server, call_soon = node.server, node.scheduler.call_soon
         assert server is not None
 
@@ -146,6 +150,8 @@ class RedisServers:
             Config(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
+        for rpc in REDIS_RPCS.values():
+            server.env.rpc._handlers.pop(rpc.number, None)
         self.by_node[node] = RedisServer(gateway, server, clients, self.settings, loop)
 
     def connect(self, node: InProcessNode | None = None) -> Wire:

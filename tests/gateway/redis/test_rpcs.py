@@ -3,13 +3,10 @@
 from msgspec import msgpack
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.gateway.redis.blocking import messages
 from raftcache.gateway.redis.protocol import rpcs
 from raftcache.ids import NodeId
-from raftcache.shard.rpc.declaration import Rpc
-from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.gateway.redis_servers import REDIS_RPCS, RedisServers
 
-RPCS = {name: rpc for name, rpc in (vars(rpcs) | vars(messages)).items() if isinstance(rpc, Rpc)}
 GARBAGE = (None, -1, "x", [], [[]], {}, [[], True], [b"no kind", b"*", [], [], True], [99, 1, 0, [], []])
 
 
@@ -17,7 +14,7 @@ def test_every_rpc_is_served_and_survives_garbage() -> None:
     """Each request gets one outcome, and bytes that are no MessagePack are refused by every typed RPC."""
     servers = RedisServers(1)
     node = servers.nodes.lead()
-    for name, rpc in RPCS.items():
+    for name, rpc in REDIS_RPCS.items():
         for payload in (b"\xc1", *map(msgpack.encode, GARBAGE)):
             outcomes: list[bytes | RaftCacheError] = []
             node.server.env.rpc.on_request(NodeId(9), rpc.number, payload, outcomes.append)
