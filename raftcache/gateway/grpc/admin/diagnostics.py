@@ -57,7 +57,7 @@ class DiagnosticsService:
             response = await self._admin.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:
             return admin_pb2.ExamineNodeResponse(error=redact_keys(error.message))
-        return to_message(admin_pb2.ExamineNodeResponse, response, facts=json.dumps(asdict(response.facts)))
+        return to_message(admin_pb2.ExamineNodeResponse, response, facts=json.dumps(asdict(response.facts)), error="")
 
     async def get_load(self, _: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
         """Returns the rates of the nodes, namespaces and shards in the last 5 s."""
