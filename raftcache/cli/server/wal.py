@@ -17,10 +17,9 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, Index
-from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.messages import EntryKind, LogEntry
 
 if TYPE_CHECKING:
+    from raftcache.raft.messages import LogEntry
     from raftcache.storage.wal.inspection import WalInspection
 
 KEY_FIELDS = frozenset({"key", "keys", "lo", "hi", "name", "lock"})
@@ -76,7 +75,7 @@ def log(
     ctx.exit(ExitCode.UNHEALTHY if found.damage else ExitCode.OK)
 
 
-def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> Iterator[tuple[int, str, LogEntry]]:
+def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> Iterator[tuple[int, str, "LogEntry"]]:
     """Yields (shard, status, entry) for the log entries whose index is in `wanted`, of one shard or of all. Raises:
     `CliError` if the log has no such shard.
     """
@@ -93,10 +92,12 @@ def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> I
                     yield own.shard, status if piece is own else "remnant", entry
 
 
-def _decode_commands(entry: LogEntry) -> list[object]:
+def _decode_commands(entry: "LogEntry") -> list[object]:
     """Returns the operations, or the Raft configuration, that a log entry holds. An undecodable entry gives one
     placeholder with the reason.
     """
+    from raftcache.raft.configuration import decode_configuration
+    from raftcache.raft.messages import EntryKind
     from raftcache.statemachine.codec import PutRun, decode_batch
 
     try:
