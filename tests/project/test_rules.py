@@ -212,6 +212,26 @@ def _program_may(module: Module, call: str) -> bool:
     return module.path.is_relative_to(PACKAGE / "client") and measures
 
 
+def undeclared_arguments(module: Module) -> list[str]:
+    """Returns the places that index the arguments of a Redis command, or test the name that an `ArgumentReader` has."""
+    tested = [node.left for node in module.nodes if isinstance(node, ast.Compare)]
+    tested += [node.value for node in module.nodes if isinstance(node, ast.Attribute) and node.attr.endswith("swith")]
+    found = [node for node in tested if dotted(node) in ("options.name", "reader.name", "command.name")]
+    found += [
+        node for node in module.nodes if isinstance(node, ast.Subscript) and dotted(node.value).endswith("arguments")
+    ]
+    return [f"{module.name}:{node.lineno}" for node in found]
+
+
+def test_redis_commands_declare_their_arguments(modules: list[Module]) -> None:
+    """Their functions get named parameters from the table, also those that tell two commands apart."""
+    commands = [module for module in modules if module.name.startswith("raftcache/gateway/redis/commands/")]
+    assert commands
+    assert [] == [place for module in commands for place in undeclared_arguments(module)]
+    canary = "arguments[1], options.arguments[2:], options.name == 'hset', reader.name.endswith('x'), keys[0]"
+    assert 4 == len(undeclared_arguments(Module(PACKAGE / "canary.py", ast.parse(canary))))
+
+
 def test_tasks_have_names(modules: list[Module]) -> None:
     """A task without one shows up in a stack dump as Task-17."""
     nameless = [

@@ -9,6 +9,7 @@ import pytest
 from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
 from raftcache.gateway.redis.execution.command_table import READ, WRITE, Needs, RedisCommand
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import KEY, NO_ARGUMENTS
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import SecuredServers, Wire
 
@@ -156,7 +157,7 @@ def test_every_command_is_in_the_matrix(servers: SecuredServers, cluster_port: b
 
 def test_a_command_that_declares_nothing_gets_the_strictest_right() -> None:
     """Without keys it is for administrators, and with keys a writing command must be allowed to read them too."""
-    keyless, writing = RedisCommand("new", 1, "readonly"), RedisCommand("new", 2, "write", (1, 1, 1))
+    keyless, writing = RedisCommand("new", "readonly", NO_ARGUMENTS), RedisCommand("new", "write", KEY)
     assert (Needs.ADMIN, Needs.KEYS, [READ | WRITE]) == (keyless.needs, writing.needs, writing.key_access)
 
 

@@ -18,6 +18,6 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.
 - `server`: the commands about the connection and the server, such as AUTH, CLIENT, CONFIG and INFO.
 - `native_ops`: the fast paths that run common commands as one native operation.
-- `arguments`: parses the options that both paths of a command read.
+- `arguments`: parses the arguments that several commands read, or both paths of one.
 - `unsupported`: the names of the Redis commands that raftcache lacks.
 """

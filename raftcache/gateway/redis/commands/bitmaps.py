@@ -13,8 +13,19 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import ONE_KEY, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
+from raftcache.gateway.redis.execution.syntax import (
+    INTEGER,
+    KEY,
+    KEYS,
+    OPTIONS,
+    ArgumentReader,
+    one,
+    parse_integer,
+    parse_keyword,
+    several,
+)
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
 
 OFFSET_MAX: Final = (1 << 32) - 1
@@ -33,7 +44,7 @@ _FIELD_TYPES: Final = {b"i%d" % width: (True, width) for width in range(1, 65)} 
     b"u%d" % width: (False, width) for width in range(1, 64)
 }
 """For each type of BITFIELD, whether it is signed, and its number of bits."""
-_OPERAND_COUNTS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
+_UNIT_BITS: Final = {b"BIT": 1, b"BYTE": 8}
 _BINARY_OPERATORS: Final = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
@@ -72,46 +83,27 @@ def _check_size(bits: int, limits: LimitsSection) -> None:
 # --- Single bits ------------------------------------------------------------------------------------------------------
 
 
-def _getbit(view: SlotView, arguments: list[bytes]) -> object:
+def _getbit(view: SlotView, key: bytes, offset: int) -> object:
     """Runs GETBIT, which returns the bit at an offset."""
-    offset = _parse_offset(arguments[2])
-    return _read_bits(view.value(arguments[1], counted=True) or b"", offset, 1)
+    return _read_bits(view.value(key, counted=True) or b"", offset, 1)
 
 
-def _parse_setbit(arguments: list[bytes]) -> tuple[int, int]:
-    """Returns the offset and the bit of a SETBIT. Raises: `CommandError` if one is invalid."""
-    offset = _parse_offset(arguments[2])
-    if arguments[3] not in (b"0", b"1"):
-        raise CommandError(_BAD_BIT)
-    return offset, int(arguments[3])
-
-
-def _check_setbit(arguments: list[bytes], limits: LimitsSection) -> None:
+def _check_setbit(limits: LimitsSection, key: bytes, offset: int, bit: int) -> None:
     """Raises `InvalidRequest` if SETBIT would make the value longer than the limit."""
-    try:
-        offset, _ = _parse_setbit(arguments)
-    except CommandError:
-        return  # Redis reports this when the command runs.
     _check_size(offset + 1, limits)
 
 
-def _setbit(view: SlotView, arguments: list[bytes]) -> object:
+def _setbit(view: SlotView, key: bytes, offset: int, bit: int) -> object:
     """Runs SETBIT, which sets or clears one bit and returns what it was. It pads the value with zeros if necessary."""
-    offset, bit = _parse_setbit(arguments)
-    return _run_fields(view, arguments[1], [_Field(b"SET", False, 1, offset, bit, b"WRAP")])[0]
+    return _run_fields(view, key, [_Field(b"SET", False, 1, offset, bit, b"WRAP")])[0]
 
 
 # --- Ranges -----------------------------------------------------------------------------------------------------------
 
 
-def _parse_unit(words: list[bytes]) -> int:
-    """Returns the unit of the positions of BITCOUNT or BITPOS in bits: 1 for BIT, and 8 for BYTE or by default. `words`
-    holds that optional last argument.
-    """
-    unit = keyword(words[0]) if words else b"BYTE"
-    if unit not in (b"BIT", b"BYTE"):
-        raise CommandError(SYNTAX_ERROR)
-    return 1 if unit == b"BIT" else 8
+def _read_unit(options: ArgumentReader) -> int:
+    """Reads the optional unit of the positions of BITCOUNT or BITPOS, and returns it in bits."""
+    return parse_keyword(options.take(), _UNIT_BITS) if options.left() else 8
 
 
 def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
@@ -127,17 +119,17 @@ def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int
     return lo * unit_bits, max(lo, min(last + 1, size)) * unit_bits
 
 
-def _bitcount(view: SlotView, arguments: list[bytes]) -> object:
+def _bitcount(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     """Runs BITCOUNT, which returns the number of set bits in a value, or in a range of its bytes or bits."""
-    value = view.value(arguments[1], counted=True)
+    value = view.value(key, counted=True)
     if value is None:
         return 0
-    if len(arguments) not in (2, 4, 5):
+    if options.left() not in (0, 2, 3):
         raise CommandError(SYNTAX_ERROR)
-    first, last = [parse_integer(each) for each in arguments[2:4]] or (0, -1)
+    first, last = (options.integer(), options.integer()) if options.left() else (0, -1)
     if last < first < 0:
         return 0
-    lo, hi = _bit_range(value, first, last, _parse_unit(arguments[4:]))
+    lo, hi = _bit_range(value, first, last, _read_unit(options))
     view.meter.count_scan((hi - lo) // 8)
     return sum([_read_bits(value, at, width).bit_count() for at, width in _pieces(lo, hi)])
 
@@ -147,21 +139,21 @@ def _pieces(lo: int, hi: int) -> list[tuple[int, int]]:
     return [(at, min(PIECE_BITS, hi - at)) for at in range(lo, hi, PIECE_BITS)]
 
 
-def _bitpos(view: SlotView, arguments: list[bytes]) -> object:
+def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> object:
     """Runs BITPOS, which returns the offset of the first set or clear bit in a range, or -1. Without the end of a
     range, the first bit behind the value counts as clear.
     """
-    bit = parse_integer(arguments[2])
     if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
-    value = view.value(arguments[1], counted=True)
+    value = view.value(key, counted=True)
     if value is None:
         return -bit
-    if len(arguments) > 6:
+    if options.left() > 3:
         raise CommandError(SYNTAX_ERROR)
-    first = parse_integer(arguments[3]) if len(arguments) > 3 else 0
-    unit_bits, has_end = _parse_unit(arguments[5:]), len(arguments) > 4
-    lo, hi = _bit_range(value, first, parse_integer(arguments[4]) if has_end else -1, unit_bits)
+    first = options.integer() if options.left() else 0
+    has_end = options.left() > 0
+    last, unit_bits = options.take() if has_end else b"-1", _read_unit(options)
+    lo, hi = _bit_range(value, first, parse_integer(last), unit_bits)
     for at, width in _pieces(lo, hi):
         view.meter.count_scan(width // 8)
         if found := _read_bits(value, at, width) ^ (0 if bit else (1 << width) - 1):
@@ -169,14 +161,13 @@ def _bitpos(view: SlotView, arguments: list[bytes]) -> object:
     return -1 if bit or has_end or lo == hi else hi
 
 
-def _bitop(view: SlotView, arguments: list[bytes]) -> object:
+def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]) -> object:
     """Runs BITOP, which stores the AND, OR, XOR or NOT of values in a key, and returns its length. Shorter values are
     padded with zeros. An empty result deletes the key.
     """
-    name, target, sources = keyword(arguments[1]), arguments[2], arguments[3:]
-    if name != b"NOT" and name not in _BINARY_OPERATORS:
+    if operation != b"NOT" and operation not in _BINARY_OPERATORS:
         raise CommandError(SYNTAX_ERROR)
-    if name == b"NOT" and len(sources) > 1:
+    if operation == b"NOT" and len(sources) > 1:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
     values = {key: view.value(key, counted=True) or b"" for key in sources}
     size = max(map(len, values.values()))
@@ -184,13 +175,17 @@ def _bitop(view: SlotView, arguments: list[bytes]) -> object:
         view.delete(target)
         return 0
     # Each value is used once, and the short ones first, so that the time is linear in the bytes that were read.
-    operands = sorted([values[key] for key, count in Counter(sources).items() if name != b"XOR" or count % 2], key=len)
+    operands = sorted(
+        [values[key] for key, count in Counter(sources).items() if operation != b"XOR" or count % 2], key=len
+    )
     total_bytes = sum(map(len, operands))
     if total_bytes > (bytes_max := max(OPERAND_BYTES_MAX, 2 * view.limits.value_bytes_max)):
         raise refusal(f"ERR BITOP may combine at most {bytes_max} bytes: use fewer keys at a time")
     view.meter.count_scan(total_bytes)
     numbers = (int.from_bytes(each, "little") for each in operands or [b""])
-    result = next(numbers) ^ ((1 << 8 * size) - 1) if name == b"NOT" else reduce(_BINARY_OPERATORS[name], numbers)
+    result = (
+        next(numbers) ^ ((1 << 8 * size) - 1) if operation == b"NOT" else reduce(_BINARY_OPERATORS[operation], numbers)
+    )
     view.put(target, result.to_bytes(size, "little"), DEFAULT_EXPIRY)
     return size
 
@@ -239,27 +234,22 @@ class _Field:
         return (number - lowest) % (1 << self.width) + lowest
 
 
-def _parse_fields(arguments: list[bytes]) -> list[_Field]:
+def _read_fields(options: ArgumentReader) -> list[_Field]:
     """Parses the subcommands of a BITFIELD or BITFIELD_RO. Raises: `CommandError` for an invalid one."""
-    fields, overflow, at = [], b"WRAP", 2
-    while at < len(arguments):
-        action = keyword(arguments[at])
-        operands = arguments[at + 1 : at + 1 + _OPERAND_COUNTS.get(action, 0)]
-        if len(operands) != _OPERAND_COUNTS.get(action):
-            raise CommandError(SYNTAX_ERROR)
-        at += 1 + len(operands)
-        if action == b"OVERFLOW":
-            overflow = keyword(operands[0])
-            if overflow not in (b"WRAP", b"SAT", b"FAIL"):
+    fields, overflow = [], b"WRAP"
+    while options.left():
+        if options.accept(b"OVERFLOW", 1):
+            if not (overflow := options.accept_any((b"WRAP", b"SAT", b"FAIL"))):
                 raise CommandError("ERR Invalid OVERFLOW type specified")
-            continue
-        if operands[0] not in _FIELD_TYPES:
-            raise CommandError(_BAD_TYPE)
-        (signed, width), place = _FIELD_TYPES[operands[0]], operands[1]
-        offset = _parse_offset(place[1:], width) if place.startswith(b"#") else _parse_offset(place)
-        fields.append(
-            _Field(action, signed, width, offset, parse_integer(operands[2]) if operands[2:] else 0, overflow)
-        )
+        elif action := options.accept_any((b"GET",), 2) or options.accept_any((b"SET", b"INCRBY"), 3):
+            field_type, place = options.take_many(2)
+            if field_type not in _FIELD_TYPES:
+                raise CommandError(_BAD_TYPE)
+            signed, width = _FIELD_TYPES[field_type]
+            offset = _parse_offset(place[1:], width) if place.startswith(b"#") else _parse_offset(place)
+            fields.append(_Field(action, signed, width, offset, 0 if action == b"GET" else options.integer(), overflow))
+        else:
+            raise CommandError(SYNTAX_ERROR)
     return fields
 
 
@@ -285,36 +275,28 @@ def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | 
     return results
 
 
-def _check_bitfield(arguments: list[bytes], limits: LimitsSection) -> None:
+def _check_bitfield(limits: LimitsSection, key: bytes, fields: list[_Field]) -> None:
     """Raises `InvalidRequest` if BITFIELD would make the value longer than the limit."""
-    try:
-        fields = _parse_fields(arguments)
-    except CommandError:
-        return  # Redis reports this when the command runs.
     _check_size(_written_bits(fields), limits)
 
 
-def _bitfield(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs BITFIELD, which reads, sets and increments integers of any width within a value, and returns
-    their results.
-    """
-    return _run_fields(view, arguments[1], _parse_fields(arguments))
-
-
-def _bitfield_ro(view: SlotView, arguments: list[bytes]) -> object:
+def _bitfield_ro(view: SlotView, key: bytes, fields: list[_Field]) -> object:
     """Runs BITFIELD_RO, which is BITFIELD with only the subcommand GET."""
-    fields = _parse_fields(arguments)
     if _written_bits(fields):
         raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
-    return _run_fields(view, arguments[1], fields)
+    return _run_fields(view, key, fields)
 
+
+_OFFSET: Final = one(_parse_offset)
+_BIT: Final = one(lambda argument: parse_keyword(argument, {b"0": 0, b"1": 1}, _BAD_BIT))
+_FIELDS: Final = several(0, _read_fields, more=True)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("getbit", 3, "readonly fast", ONE_KEY, _getbit),
-    RedisCommand("setbit", 4, "write denyoom", ONE_KEY, _setbit, check=_check_setbit),
-    RedisCommand("bitcount", -2, "readonly", ONE_KEY, _bitcount),
-    RedisCommand("bitpos", -3, "readonly", ONE_KEY, _bitpos),
-    RedisCommand("bitop", -4, "write denyoom", (2, -1, 1), _bitop, access="w r"),
-    RedisCommand("bitfield", -2, "write denyoom", ONE_KEY, _bitfield, check=_check_bitfield),
-    RedisCommand("bitfield_ro", -2, "readonly fast", ONE_KEY, _bitfield_ro),
+    RedisCommand("getbit", "readonly fast", KEY + _OFFSET, _getbit),
+    RedisCommand("setbit", "write denyoom", KEY + _OFFSET + _BIT, _setbit, check=_check_setbit),
+    RedisCommand("bitcount", "readonly", KEY + OPTIONS, _bitcount),
+    RedisCommand("bitpos", "readonly", KEY + INTEGER + OPTIONS, _bitpos),
+    RedisCommand("bitop", "write denyoom", one(keyword) + KEY + KEYS, _bitop, access="w r"),
+    RedisCommand("bitfield", "write denyoom", KEY + _FIELDS, _run_fields, check=_check_bitfield),
+    RedisCommand("bitfield_ro", "readonly fast", KEY + _FIELDS, _bitfield_ro),
 ]

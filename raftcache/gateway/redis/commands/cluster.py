@@ -13,7 +13,8 @@ from typing import Final
 from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, Needs, RedisCommand, slots_of
-from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
+from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRING, ArgumentReader, fixed, several
+from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slot_of
@@ -22,6 +23,9 @@ _HASHED_BYTES_MAX: Final = 1 << 20
 """The longest key whose slot CLUSTER KEYSLOT computes, which takes 4 ms. No key that long can be stored."""
 
 _DOWN: Final = "CLUSTERDOWN The cluster is down"
+
+
+_Describe = Callable[[RedisClient, list[TopologyNode]], object]
 
 
 def redirect(client: RedisClient, call: CommandCall) -> None:
@@ -49,9 +53,7 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
         raise CommandError(_DOWN)
 
 
-def _serve_with_topology(
-    describe: Callable[[RedisClient, list[TopologyNode]], object], client: RedisClient, arguments: list[bytes]
-) -> object:
+def _serve_with_topology(client: RedisClient, describe: _Describe, lists_slots: bool) -> object:
     """Runs CLUSTER SLOTS, SHARDS, NODES or INFO: asks all nodes which shards they lead, and replies with what
     `describe` builds from the result. Clients ask after a node has failed, so a cached result would not help.
 
@@ -60,10 +62,10 @@ def _serve_with_topology(
     topology = client.services.topology
 
     def on_refreshed(done: Callable[[object], None]) -> None:
-        if topology.is_partial() and keyword(arguments[1]) != b"INFO":
+        if topology.is_partial() and lists_slots:
             done(CommandError(_DOWN))
         else:
-            if keyword(arguments[1]) != b"INFO":
+            if lists_slots:
                 client.knows_slots_ns = topology.settled_ns
             done(describe(client, list(topology.members.values())))
 
@@ -144,54 +146,63 @@ def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
     return verbatim("".join([f"cluster_{name}:{value}\r\n" for name, value in fields.items()]), client.protocol)
 
 
-def _key_slot(client: RedisClient, arguments: list[bytes]) -> object:
+def _key_slot(client: RedisClient, key: bytes) -> object:
     """Runs CLUSTER KEYSLOT, which returns the hash slot of a key. Raises: `InvalidRequest` for a key of more than 1
     MiB.
     """
-    if len(arguments[2]) > _HASHED_BYTES_MAX:
+    if len(key) > _HASHED_BYTES_MAX:
         raise refusal(f"ERR the key has more than {_HASHED_BYTES_MAX} bytes")
-    return slot_of(arguments[2])
+    return slot_of(key)
 
 
-def _my_id(client: RedisClient, arguments: list[bytes]) -> object:
+def _my_id(client: RedisClient) -> object:
     """Runs CLUSTER MYID, which returns this node's id as 40 hexadecimal digits."""
     return redis_node_id(client.env.gateway.routes.table().this_node).encode()
 
 
-def _set_consistency(consistency: Consistency, client: RedisClient, arguments: list[bytes]) -> object:
+def _set_consistency(client: RedisClient, consistency: Consistency) -> object:
     """Runs READONLY or READWRITE, which set whether the client's reads may be stale."""
     client.consistency = consistency
     return "OK"
 
 
-def _disabled(client: RedisClient, arguments: list[bytes]) -> object:
+def _disabled(client: RedisClient, ignored: list[bytes]) -> object:
     """Raises the error with which a standalone Redis rejects the commands of a cluster."""
     raise CommandError("ERR This instance has cluster support disabled")
 
 
+def _topology_command(name: str, describe: _Describe, *, lists_slots: bool = True) -> RedisCommand[RedisClient]:
+    """Returns the definition of a subcommand that describes the cluster."""
+    syntax = fixed(describe=describe) + fixed(lists_slots=lists_slots)
+    return RedisCommand(name, "stale", syntax, serve=_serve_with_topology, needs=Needs.USER)
+
+
+_FAST: Final = "loading stale fast"
+
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("cluster|slots", 2, "stale", serve=partial(_serve_with_topology, _cluster_slots), needs=Needs.USER),
-    RedisCommand("cluster|shards", 2, "stale", serve=partial(_serve_with_topology, _cluster_shards), needs=Needs.USER),
-    RedisCommand("cluster|nodes", 2, "stale", serve=partial(_serve_with_topology, _cluster_nodes), needs=Needs.USER),
-    RedisCommand("cluster|info", 2, "stale", serve=partial(_serve_with_topology, _cluster_info), needs=Needs.USER),
-    RedisCommand("cluster|myid", 2, "stale", serve=_my_id, needs=Needs.USER),
-    RedisCommand("cluster|keyslot", 3, "stale", serve=_key_slot, needs=Needs.USER),
+    _topology_command("cluster|slots", _cluster_slots),
+    _topology_command("cluster|shards", _cluster_shards),
+    _topology_command("cluster|nodes", _cluster_nodes),
+    _topology_command("cluster|info", _cluster_info, lists_slots=False),
+    RedisCommand("cluster|myid", "stale", NO_ARGUMENTS, serve=_my_id, needs=Needs.USER),
+    RedisCommand("cluster|keyslot", "stale", STRING, serve=_key_slot, needs=Needs.USER),
+    RedisCommand("readonly", _FAST, fixed(consistency=Consistency.STALE), serve=_set_consistency, needs=Needs.USER),
     RedisCommand(
-        "readonly", 1, "loading stale fast", serve=partial(_set_consistency, Consistency.STALE), needs=Needs.USER
+        "readwrite", _FAST, fixed(consistency=Consistency.LINEARIZABLE), serve=_set_consistency, needs=Needs.USER
     ),
-    RedisCommand(
-        "readwrite",
-        1,
-        "loading stale fast",
-        serve=partial(_set_consistency, Consistency.LINEARIZABLE),
-        needs=Needs.USER,
-    ),
-    RedisCommand("asking", 1, "fast", serve=lambda client, _: "OK", needs=Needs.USER),
+    RedisCommand("asking", "fast", NO_ARGUMENTS, serve=lambda client: "OK", needs=Needs.USER),
     *SLOT_COMMANDS,
 ]
 
 DISABLED: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(each.name, each.arity, " ".join(each.flags), serve=_disabled, needs=Needs.USER) for each in COMMANDS
+    RedisCommand(
+        each.name,
+        " ".join(each.flags),
+        several(each.parser.count, ArgumentReader.rest),
+        serve=_disabled,
+        needs=Needs.USER,
+    )
+    for each in COMMANDS
 ]
 """The cluster commands as the standalone port has them. They all fail, which tells clients that this is not a cluster
 port.

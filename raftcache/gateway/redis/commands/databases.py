@@ -19,14 +19,10 @@ from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
-from raftcache.gateway.redis.dispatch.multi_shard import (
-    FanoutRounds,
-    fan_out_whole,
-    is_transient,
-    shards_served,
-)
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, in_steps, parse_integer
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out_whole, is_transient, shards_served
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
+from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.shard.request import Reply
@@ -122,27 +118,27 @@ class DatabaseChange:
             self._done(reply)
 
 
-def _select(client: RedisClient, arguments: list[bytes]) -> object:
+def _select(client: RedisClient, index: bytes) -> object:
     """Runs SELECT, which switches the client to another numbered database. It creates nothing, and needs no right."""
-    client.database = _database_to_select(client, arguments)
+    client.database = _database_to_select(client, index)
     client.namespace = namespace_of_database(client.database)
     return "OK"
 
 
-def _note_queued_select(client: RedisClient, arguments: list[bytes]) -> None:
+def _note_queued_select(client: RedisClient, index: bytes) -> None:
     """Notes the database of a valid SELECT inside MULTI, so that the commands behind it are checked against the user's
     rights there when they are queued.
     """
     if client.transaction.open:
         with suppress(CommandError):
-            client.transaction.selected = namespace_of_database(_database_to_select(client, arguments))
+            client.transaction.selected = namespace_of_database(_database_to_select(client, index))
 
 
-def _database_to_select(client: RedisClient, arguments: list[bytes]) -> int:
+def _database_to_select(client: RedisClient, index: bytes) -> int:
     """Returns the number of the database that a SELECT names. Raises: `CommandError` if there is none. As in Redis
     Cluster, a client in cluster mode has only database 0.
     """
-    database = parse_integer(arguments[1])
+    database = parse_integer(index)
     if not -(1 << 31) <= database < 1 << 31:
         raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
     if database and client.mode == "cluster":
@@ -152,15 +148,14 @@ def _database_to_select(client: RedisClient, arguments: list[bytes]) -> int:
     return database
 
 
-def _flush(client: RedisClient, arguments: list[bytes]) -> object:
+def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) -> object:
     """Runs FLUSHDB or FLUSHALL, which delete all keys of the selected database or of all databases. The reply waits
     until no shard serves those keys, also with the option ASYNC.
     """
-    if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
-        raise CommandError(SYNTAX_ERROR)
-    command = client.table.find(arguments)
-    names = [client.namespace] if command.name == "flushdb" else DATABASE_NAMESPACES
-    detail = f"namespace {client.namespace}" if command.name == "flushdb" else "all Redis databases"
+    options.accept_any((b"SYNC", b"ASYNC"))
+    options.finish()
+    names = DATABASE_NAMESPACES if all_databases else [client.namespace]
+    detail = "all Redis databases" if all_databases else f"namespace {client.namespace}"
 
     flushed: list[Namespace] = []
 
@@ -173,7 +168,7 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
         return listed.with_flushed([each.number for each in flushed], client.services.databases.catalog.shard_slots())
 
     def on_flushed(done: Callable[[object], None], reply: object) -> None:
-        client.access.record_change(command.method, detail, reply)
+        client.access.record_change(f"redis.{options.name}", detail, reply)
         client.tracker.maintain_feeds()
         done(reply)
 
@@ -182,7 +177,7 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     )
 
 
-def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
+def _dbsize(client: RedisClient) -> object:
     """Runs DBSIZE. Returns a deferred reply that adds up the shards' numbers of keys in the client's database. Only
     the keys that the user may read count.
     """
@@ -232,16 +227,30 @@ class KeyCounts:
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         "select",
-        2,
         "loading stale fast",
+        STRING,
         serve=_select,
         in_multi="between",
         on_accepted=_note_queued_select,
         needs=Needs.USER,
     ),
-    RedisCommand("flushdb", -1, "write", serve=_flush, in_multi="between", needs=Needs.WRITE_DATABASE),
-    RedisCommand("flushall", -1, "write", serve=_flush, in_multi="between", needs=Needs.WRITE_ALL_DATABASES),
     RedisCommand(
-        "dbsize", 1, "readonly fast", run=in_steps(run_dbsize), serve=_dbsize, in_multi="between", needs=Needs.SOME_READ
+        "flushdb",
+        "write",
+        OPTIONS + fixed(all_databases=False),
+        serve=_flush,
+        in_multi="between",
+        needs=Needs.WRITE_DATABASE,
+    ),
+    RedisCommand(
+        "flushall",
+        "write",
+        OPTIONS + fixed(all_databases=True),
+        serve=_flush,
+        in_multi="between",
+        needs=Needs.WRITE_ALL_DATABASES,
+    ),
+    RedisCommand(
+        "dbsize", "readonly fast", NO_ARGUMENTS, run_dbsize, serve=_dbsize, in_multi="between", needs=Needs.SOME_READ
     ),
 ]

@@ -13,8 +13,9 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, ONE_KEY, RedisCommand
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import KEY, KEYS, STRINGS
 from raftcache.gateway.redis.protocol.replies import CommandError, refusal
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
@@ -184,11 +185,10 @@ def _tau(share: float) -> float:
     return total / 3
 
 
-def _pfadd(view: SlotView, arguments: list[bytes]) -> object:
+def _pfadd(view: SlotView, key: bytes, elements: list[bytes]) -> object:
     """Runs PFADD, which adds elements to a HyperLogLog.
     Returns 1 if that has created or changed it, and otherwise 0.
     """
-    key, elements = arguments[1], arguments[2:]
     old = _union(view, [key], counted=False)
     view.meter.count_scan(_SLOWDOWN * (sum(map(len, elements)) + 32 * len(elements)))
     dense = bytearray(old)
@@ -202,33 +202,33 @@ def _pfadd(view: SlotView, arguments: list[bytes]) -> object:
     return 1
 
 
-def _pfcount(view: SlotView, arguments: list[bytes]) -> object:
+def _pfcount(view: SlotView, keys: list[bytes]) -> object:
     """Runs PFCOUNT, which returns the estimated number of distinct elements in the union of HyperLogLogs."""
-    dense = _union(view, arguments[1:], counted=True)
+    dense = _union(view, keys, counted=True)
     view.meter.count_scan(32 * _DENSE_BYTES)
     return _estimate(dense)
 
 
-def _pfmerge(view: SlotView, arguments: list[bytes]) -> object:
+def _pfmerge(view: SlotView, keys: list[bytes]) -> object:
     """Runs PFMERGE, which stores the union of all its HyperLogLogs in the first."""
-    view.put(arguments[1], _HEADER + _union(view, arguments[1:], counted=True))
+    view.put(keys[0], _HEADER + _union(view, keys, counted=True))
     return "OK"
 
 
-def _check_elements(arguments: list[bytes], limits: LimitsSection) -> None:
+def _check_elements(limits: LimitsSection, key: bytes, elements: list[bytes]) -> None:
     """Raises `InvalidRequest` if the elements of a PFADD have more than `ELEMENTS_BYTES_MAX` bytes."""
-    if sum(map(len, arguments[2:])) > ELEMENTS_BYTES_MAX:
+    if sum(map(len, elements)) > ELEMENTS_BYTES_MAX:
         raise refusal(f"ERR the elements of one PFADD may have at most {ELEMENTS_BYTES_MAX} bytes: split it")
 
 
-def _check_keys(arguments: list[bytes], limits: LimitsSection) -> None:
+def _check_keys(limits: LimitsSection, keys: list[bytes]) -> None:
     """Raises `InvalidRequest` if a PFCOUNT or PFMERGE has more than `MERGED_KEYS_MAX` keys."""
-    if len(arguments) - 1 > MERGED_KEYS_MAX:
+    if len(keys) > MERGED_KEYS_MAX:
         raise refusal(f"ERR one command may combine at most {MERGED_KEYS_MAX} HyperLogLogs: merge them in steps")
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("pfadd", -2, "write denyoom fast", ONE_KEY, _pfadd, check=_check_elements),
-    RedisCommand("pfcount", -2, "readonly", ALL_KEYS, _pfcount, check=_check_keys),
-    RedisCommand("pfmerge", -2, "write denyoom", ALL_KEYS, _pfmerge, check=_check_keys, access="rw r"),
+    RedisCommand("pfadd", "write denyoom fast", KEY + STRINGS.at_least(0), _pfadd, check=_check_elements),
+    RedisCommand("pfcount", "readonly", KEYS, _pfcount, check=_check_keys),
+    RedisCommand("pfmerge", "write denyoom", KEYS, _pfmerge, check=_check_keys, access="rw r"),
 ]

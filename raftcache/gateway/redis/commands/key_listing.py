@@ -9,7 +9,6 @@ Rules of this file:
 - Replies and cursors depend only on the keys that the user may read.
 """
 
-import re
 from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
@@ -17,11 +16,12 @@ from typing import Final
 from raftcache.auth.permissions import PrefixSet
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
+from raftcache.gateway.redis.execution.command_table import Steps
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.key_range import prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.long_keys import stored_key
@@ -66,30 +66,26 @@ class ScanOptions:
         return self.type_name is None or self.type_name == value_type.name.lower()
 
 
-def parse_scan(arguments: list[bytes]) -> ScanOptions:
-    """Parses the cursor of SCAN and its options MATCH, COUNT and TYPE. Raises: `CommandError` if they are invalid."""
-    # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
-    if not re.fullmatch(rb"([+-]?\d{1,20})?", arguments[1]) or abs(int(arguments[1] or b"0")) >> 64:
-        raise CommandError("ERR invalid cursor")
-    options = {b"MATCH": b"*", b"COUNT": b"10"}
-    for at in range(2, len(arguments), 2):
-        if keyword(arguments[at]) not in (b"MATCH", b"COUNT", b"TYPE") or at + 1 == len(arguments):
+def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:
+    """Reads the options MATCH, COUNT and TYPE of SCAN. Raises: `CommandError` if they are invalid."""
+    glob, count, type_name = b"*", 10, None
+    while options.left():
+        if options.accept(b"MATCH"):
+            glob = options.take()
+        elif options.accept(b"TYPE"):
+            type_name = text(options.take()).lower()
+        elif not options.accept(b"COUNT") or (count := options.integer()) < 1:
             raise CommandError(SYNTAX_ERROR)
-        options[keyword(arguments[at])] = arguments[at + 1]
-        if parse_integer(options[b"COUNT"]) < 1:
-            raise CommandError(SYNTAX_ERROR)
-    type_name = text(options[b"TYPE"]).lower() if b"TYPE" in options else None
-    cursor = int(arguments[1] or b"0") % (1 << 64)
-    return ScanOptions(cursor, GlobPattern(options[b"MATCH"]), parse_integer(options[b"COUNT"]), type_name)
+    return ScanOptions(cursor, GlobPattern(glob), count, type_name)
 
 
 class _Listing:
     """The keys that one command has found so far: those that the user may read, and that `options` may select."""
 
-    def __init__(self, view: SlotView, name: bytes, options: ScanOptions) -> None:
+    def __init__(self, view: SlotView, name: str, options: ScanOptions) -> None:
         """Begins the listing of the command `name`. Raises: `InvalidRequest` if the database is sharded."""
         if not is_pinned(view.call.namespace):
-            raise refusal(f"ERR raftcache does not allow '{text(name).lower()}' in a script here. {SHARDED_HINT}")
+            raise refusal(f"ERR raftcache does not allow '{name}' in a script here. {SHARDED_HINT}")
         rights = view.call.rights
         self.readable = PrefixSet([b""]) if rights == UNCHECKED else decode_key_rights(rights).readable
         self._view = view
@@ -200,23 +196,23 @@ def _all_matches(listing: _Listing) -> Generator[None, None, list[bytes]]:
     return (yield from listing.selected())
 
 
-def run_keys(view: SlotView, arguments: list[bytes]) -> Steps:
+def run_keys(view: SlotView, glob: bytes) -> Steps:
     """Runs KEYS on `view`, and returns the keys that match the pattern."""
-    return (yield from _all_matches(_Listing(view, arguments[0], ScanOptions(0, GlobPattern(arguments[1]), 0, None))))
+    return (yield from _all_matches(_Listing(view, "keys", ScanOptions(0, GlobPattern(glob), 0, None))))
 
 
-def run_scan(view: SlotView, arguments: list[bytes]) -> Steps:
+def run_scan(view: SlotView, start: int, reader: ArgumentReader) -> Steps:
     """Runs SCAN on `view`, and returns the next cursor and the keys found. If at most one page of keys begins with the
     pattern's literal prefix, a new scan returns all matches at once, without examining the rest of the database.
     """
-    options = parse_scan(arguments)
-    listing, cursor = _Listing(view, arguments[0], options), 0
+    options = parse_scan(start, reader)
+    listing, cursor = _Listing(view, "scan", options), 0
     if options.cursor or not (yield from listing.add_by_prefix(PAGE_KEYS_MAX // options.pattern.match_cost)):
         cursor = yield from listing.add_by_cursor()
     return [b"%d" % cursor, (yield from listing.selected())]
 
 
-def run_dbsize(view: SlotView, arguments: list[bytes]) -> Steps:
+def run_dbsize(view: SlotView) -> Steps:
     """Runs DBSIZE on `view`, and returns the number of keys that the user may read."""
-    listing = _Listing(view, arguments[0], ScanOptions(0, GlobPattern(b"*"), 0, None))
+    listing = _Listing(view, "dbsize", ScanOptions(0, GlobPattern(b"*"), 0, None))
     return view.key_count() if listing.readable.everything else len((yield from _all_matches(listing)))

@@ -5,10 +5,13 @@ A native operation only saves time. If a command's arguments have none, or the s
 command's general implementation runs and produces the error text. The tests compare both paths with Redis.
 """
 
+# ruff: noqa: PLW0108 - compiled, a lambda builds an operation faster than a call of its class does
+
 from typing import Final
 
-from raftcache.gateway.redis.commands.arguments import increment_delta, parse_set, unit_ms
-from raftcache.gateway.redis.execution.command_table import NativeOp, parse_integer
+from raftcache.gateway.redis.commands.arguments import SET_FLAGS, TIME_UNITS, SetOptions, TimeUnit
+from raftcache.gateway.redis.execution.command_table import Translation
+from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind
 from raftcache.statemachine.operations import (
     Append,
@@ -29,47 +32,47 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 
-_DURATIONS_MS: Final[dict[bytes, int]] = {b"EX": 1000, b"PX": 1}
+_DURATIONS: Final = (b"EX", b"PX")
 
 
-def _set_operation(arguments: list[bytes]) -> KeyOperation | None:
-    """Translates the arguments of SET or one of its variants into a single `Put` of the state machine. Returns None if
-    the expiry is absolute or out of range, so that the command's general implementation runs instead.
-    """
-    key = arguments[1]
-    if len(arguments) == 3 and len(arguments[0]) == len(b"SET"):
-        return Put(key, arguments[2])
-    if len(arguments) == 5 and (unit := _DURATIONS_MS.get(arguments[3])):
+def _set(key: bytes, value: bytes, options: ArgumentReader) -> KeyOperation | None:
+    """Returns the `Put` for a SET, or None if its expiry is absolute or out of range."""
+    if not options.left():
+        return Put(key, value)
+    if options.left() == 2 and (timing := options.accept_any(_DURATIONS)):
         # This is the form that caches send most.
-        ttl_ms = parse_integer(arguments[4]) * unit
-        return Put(key, arguments[2], ttl_ms=ttl_ms) if 0 < ttl_ms < TTL_MS_MAX else None
-    value, options = parse_set(arguments)
-    expiry = options.expiry(arguments[0], 0)
-    if options.timing.endswith(b"AT") or (expiry is not None and expiry.ttl_ms == TTL_MS_MAX):
+        return _setex(key, options.integer(), value, TIME_UNITS[timing], options.name)
+    wanted = SetOptions(options, SET_FLAGS)
+    expiry = wanted.expiry(0)
+    if wanted.timing.endswith(b"AT") or (expiry is not None and expiry.ttl_ms == TTL_MS_MAX):
         return None
-    put = Put(key, value, return_previous=options.get)
+    put = Put(key, value, return_previous=wanted.get)
     if expiry is None:
         put.ttl_kind = TtlKind.KEEP
     else:
         put.ttl_ms = expiry.ttl_ms
-    if options.condition:
-        put.conditions = (Condition(key, ConditionKind.ABSENT if options.condition == b"NX" else ConditionKind.EXISTS),)
+    if wanted.condition:
+        put.conditions = (Condition(key, ConditionKind.ABSENT if wanted.condition == b"NX" else ConditionKind.EXISTS),)
     return put
 
 
-def _expire_operation(arguments: list[bytes]) -> KeyOperation | None:
-    """Translates the arguments of EXPIRE or PEXPIRE into a `Touch`, the state machine's operation that sets a TTL.
-    Returns None if the command has options or its TTL is out of range, so that its general implementation runs instead.
-    """
-    if len(arguments) > 3:
+def _setex(key: bytes, time: int, value: bytes, unit: TimeUnit, name: str) -> KeyOperation | None:
+    """Returns the `Put` for a SETEX or PSETEX, or None if its TTL is out of range."""
+    ttl_ms = time * unit.ms
+    return Put(key, value, ttl_ms=ttl_ms) if 0 < ttl_ms < TTL_MS_MAX else None
+
+
+def _setnx(key: bytes, value: bytes) -> KeyOperation | None:
+    """Returns the `Put` for a SETNX."""
+    return Put(key, value, conditions=(Condition(key, ConditionKind.ABSENT),))
+
+
+def _expire(key: bytes, time: bytes, options: ArgumentReader, unit: TimeUnit) -> KeyOperation | None:
+    """Returns the `Touch` for an EXPIRE or PEXPIRE, or None if it has options or its TTL is out of range."""
+    if options.left():
         return None
-    ttl_ms = parse_integer(arguments[2]) * unit_ms(arguments[0])
-    return Touch(arguments[1], ttl_ms) if 0 < ttl_ms <= TTL_MS_MAX else None
-
-
-def _ttl_operation(arguments: list[bytes]) -> KeyOperation | None:
-    """Returns an operation that reads whether the command's key exists and its TTL, without its value."""
-    return TimeToLive(arguments[1])
+    ttl_ms = parse_integer(time) * unit.ms
+    return Touch(key, ttl_ms) if 0 < ttl_ms <= TTL_MS_MAX else None
 
 
 def _as_write_result(result: Result) -> WriteResult:
@@ -89,6 +92,11 @@ def _value_reply(operation: KeyOperation, result: Result) -> object:
     """Returns the value that the operation has found as a Redis reply, or nil if the key was absent."""
     entry = _entry_of(result)
     return None if entry is None else entry.value
+
+
+def _exists_reply(operation: KeyOperation, result: Result) -> object:
+    """Returns the Redis reply 1 if the operation has found its key, and 0 if not."""
+    return int(_entry_of(result) is not None)
 
 
 def _set_reply(operation: KeyOperation, result: Result) -> object:
@@ -123,19 +131,22 @@ def _ttl_reply(result: Result, unit: int) -> int:
     return (entry.ttl_ms + unit // 2) // unit if entry.ttl_ms else -1
 
 
-GET: Final[NativeOp] = NativeOp(lambda arguments: Get(arguments[1]), _value_reply)
-MGET: Final[NativeOp] = NativeOp(GET.operation, lambda operation, result: [_value_reply(operation, result)])
-SET: Final[NativeOp] = NativeOp(_set_operation, _set_reply)
-SETNX: Final[NativeOp] = NativeOp(_set_operation, _success_reply)
-GETDEL: Final[NativeOp] = NativeOp(lambda arguments: Delete(arguments[1], return_previous=True), _value_reply)
-INCR: Final[NativeOp] = NativeOp(lambda arguments: Increment(arguments[1], increment_delta(arguments)), _number_reply)
-APPEND: Final[NativeOp] = NativeOp(lambda arguments: Append(arguments[1], arguments[2]), _number_reply)
-EXPIRE: Final[NativeOp] = NativeOp(_expire_operation, _success_reply)
-TTL: Final[NativeOp] = NativeOp(_ttl_operation, lambda _, result: _ttl_reply(result, 1000))
-PTTL: Final[NativeOp] = NativeOp(_ttl_operation, lambda _, result: _ttl_reply(result, 1))
+GET: Final[Translation[bytes]] = (lambda key: Get(key), _value_reply)
+SETEX: Final[Translation[bytes, int, bytes, TimeUnit, str]] = (_setex, _set_reply)
+GETSET: Final[Translation[bytes, bytes]] = (lambda key, value: Put(key, value, return_previous=True), _value_reply)
+SET: Final[Translation[bytes, bytes, ArgumentReader]] = (_set, _set_reply)
+SETNX: Final[Translation[bytes, bytes]] = (_setnx, _success_reply)
+GETDEL: Final[Translation[bytes]] = (lambda key: Delete(key, return_previous=True), _value_reply)
+INCR: Final[Translation[bytes, int]] = (lambda key, delta: Increment(key, delta), _number_reply)
+APPEND: Final[Translation[bytes, bytes]] = (lambda key, suffix: Append(key, suffix), _number_reply)
+EXPIRE: Final[Translation[bytes, bytes, ArgumentReader, TimeUnit]] = (_expire, _success_reply)
+TTL: Final[Translation[bytes, TimeUnit]] = (lambda key, _: TimeToLive(key), lambda _, result: _ttl_reply(result, 1000))
+PTTL: Final[Translation[bytes, TimeUnit]] = (lambda key, _: TimeToLive(key), lambda _, result: _ttl_reply(result, 1))
 # These get one key: a command with more is split first.
-DEL: Final[NativeOp] = NativeOp(
-    lambda arguments: Delete(arguments[1]), lambda _, result: int(_as_write_result(result).deleted)
+MGET: Final[Translation[list[bytes]]] = (lambda keys: Get(keys[0]), lambda get, result: [_value_reply(get, result)])
+DEL: Final[Translation[list[bytes]]] = (
+    lambda keys: Delete(keys[0]),
+    lambda _, result: int(_as_write_result(result).deleted),
 )
-EXISTS: Final[NativeOp] = NativeOp(_ttl_operation, lambda _, result: int(_entry_of(result) is not None))
-TOUCH: Final[NativeOp] = NativeOp(GET.operation, EXISTS.reply)
+EXISTS: Final[Translation[list[bytes]]] = (lambda keys: TimeToLive(keys[0]), _exists_reply)
+TOUCH: Final[Translation[list[bytes]]] = (lambda keys: Get(keys[0]), _exists_reply)

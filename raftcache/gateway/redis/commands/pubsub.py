@@ -8,28 +8,15 @@ from typing import Final
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    ALL_KEYS,
-    NO_KEYS,
-    ONE_KEY,
-    CommandCall,
-    DeferredReply,
-    Needs,
-    RedisCommand,
-)
+from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, Needs, RedisCommand
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import KEY, KEYS, NO_ARGUMENTS, STRING, STRINGS, VALUE, fixed, optional
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
 from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
-from raftcache.gateway.redis.state.subscriptions import (
-    PATTERN,
-    PLAIN,
-    SHARDED,
-    encode_push,
-)
-from raftcache.statemachine.model.limits import check_value
+from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, encode_push
 
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of a match. The channel of a key's keyspace
@@ -50,11 +37,11 @@ def _check_names(names: list[bytes], *, channels: bool = False) -> None:
 # --- Subscribers ------------------------------------------------------------------------------------------------------
 
 
-def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription is confirmed only once all nodes
     will count it. One to keyspace events also waits until this node follows the changes of all shards.
     """
-    env, names = client.env, arguments[1:]
+    env = client.env
     _refuse_in_multi(client)
     _check_names(names, channels=kind == PLAIN)
     env.node.require_engine()
@@ -106,14 +93,14 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
     return EncodedReply(replies.getvalue())
 
 
-def _unsubscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+def _unsubscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE, depending on `kind`. Without names, it ends all subscriptions of
     that kind.
     """
     _refuse_in_multi(client)
-    _check_names(arguments[1:], channels=kind == PLAIN)
+    _check_names(names, channels=kind == PLAIN)
     return client.env.pacer.deferred_reply(
-        _remove_subscriptions(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {})))
+        _remove_subscriptions(client, kind, names or list(client.subscriptions.get(kind, {})))
     )
 
 
@@ -147,10 +134,9 @@ def _refuse_in_multi(client: RedisClient) -> None:
 
 def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
     """Raises `CommandError` for a command that a RESP2 client may not send while it has subscriptions."""
-    name = call.command.name
-    if client.is_resp2_subscriber() and not name.endswith("subscribe") and name not in ("ping", "quit", "reset"):
+    if client.is_resp2_subscriber() and not call.command.while_subscribed:
         raise CommandError(
-            f"ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
+            f"ERR Can't execute '{call.command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
             "are allowed in this context"
         )
 
@@ -158,43 +144,20 @@ def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
 # --- Publishers -------------------------------------------------------------------------------------------------------
 
 
-def _check_message(arguments: list[bytes], limits: LimitsSection) -> None:
-    """Checks the arguments of PUBLISH or SPUBLISH. Raises: `InvalidRequest` if the channel name is too long;
-    `ValueTooLarge` if the message is larger than a value may be.
-    """
-    _check_names([arguments[1]])
-    check_value(arguments[2], limits)
-
-
-def _pack_message(kind: bytes, arguments: list[bytes]) -> bytes:
-    """Serializes the channel and the message of a PUBLISH or SPUBLISH for sending to all nodes. `kind` says whether the
-    channel is a plain or a shard channel.
-    """
-    return pack([kind, arguments[1], arguments[2]])
-
-
-def _publish(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+def _publish(client: RedisClient, channel: bytes, message: bytes, kind: bytes) -> object:
     """Runs PUBLISH or SPUBLISH outside a script. The deferred reply is the number of receivers on all nodes."""
-    message = _pack_message(kind, arguments)
-    return DeferredReply(partial(client.services.pubsub.publish, [message]))
+    return DeferredReply(partial(client.services.pubsub.publish, [pack([kind, channel, message])]))
 
 
-def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -> object:
+def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
     """Runs PUBLISH or SPUBLISH inside a script. The message is kept until the script has committed, so the reply is 0
     receivers.
     """
-    view.publish(_pack_message(kind, arguments))
+    view.publish(pack([kind, channel, message]))
     return 0
 
 
 # --- PUBSUB -----------------------------------------------------------------------------------------------------------
-
-
-def _check_pubsub_names(arguments: list[bytes], limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if a channel name or pattern among the arguments of a PUBSUB subcommand is longer than
-    `NAME_BYTES_MAX`.
-    """
-    _check_names(arguments)
 
 
 def _query_subscribers(
@@ -243,24 +206,24 @@ def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[byt
     return reply(totals)
 
 
-def _pubsub_channels(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+def _pubsub_channels(client: RedisClient, glob: bytes | None, kind: bytes) -> object:
     """Runs PUBSUB CHANNELS or SHARDCHANNELS, which lists the channels that have subscribers."""
-    if len(arguments) > 3:
-        raise CommandError(
-            f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try PUBSUB HELP."
-        )
-    return _query_subscribers(client, kind, arguments[2] if len(arguments) == 3 else b"*", [], list)
+    return _query_subscribers(client, kind, b"*" if glob is None else glob, [], list)
 
 
-def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+def _pubsub_numsub(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """Runs PUBSUB NUMSUB or SHARDNUMSUB, which gives the number of subscribers of each named channel."""
-    names = arguments[2:]
     return _query_subscribers(
         client, kind, b"", names, lambda totals: [part for name in names for part in (name, totals.get(name, 0))]
     )
 
 
-def _no_keys(arguments: list[bytes]) -> list[bytes]:
+def _check_name(name: bytes, limits: LimitsSection) -> None:
+    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`."""
+    _check_names([name])
+
+
+def _no_keys(*parameters: object) -> list[bytes]:
     """Returns no keys for a pub/sub command. Cluster clients route a shard channel like a key, but in raftcache every
     node serves every channel.
     """
@@ -269,42 +232,41 @@ def _no_keys(arguments: list[bytes]) -> list[bytes]:
 
 def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
     """Returns the definitions of the subscribe and unsubscribe commands for one kind of subscription."""
-    flags, positions = "pubsub noscript loading stale", ALL_KEYS if kind == SHARDED else NO_KEYS
+    names = KEYS if kind == SHARDED else STRINGS
     return [
         RedisCommand(
             text(kind) + verb,
-            arity,
-            flags,
-            positions,
+            "pubsub noscript loading stale",
+            names.at_least(least) + fixed(kind=kind),
             find_keys=_no_keys,
-            serve=partial(serve, kind),
+            serve=serve,
             in_multi="now",
+            while_subscribed=True,
             paced=True,
             needs=needs,
         )
-        for verb, arity, serve, needs in [
-            ("subscribe", -2, _subscribe, Needs.PSUBSCRIBE if kind == PATTERN else Needs.SUBSCRIBE),
-            ("unsubscribe", -1, _unsubscribe, Needs.USER),
+        for verb, least, serve, needs in [
+            ("subscribe", 1, _subscribe, Needs.PSUBSCRIBE if kind == PATTERN else Needs.SUBSCRIBE),
+            ("unsubscribe", 0, _unsubscribe, Needs.USER),
         ]
     ]
 
 
 def _publish_command(kind: bytes) -> RedisCommand[RedisClient]:
     """Returns the definition of PUBLISH or SPUBLISH, depending on `kind`."""
-    flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
-    run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
     return RedisCommand(
         text(kind) + "publish",
-        3,
-        flags,
-        positions,
-        run,
-        check=_check_message,
+        "pubsub loading stale fast may_replicate",
+        (KEY if kind == SHARDED else STRING).checked(_check_name) + VALUE + fixed(kind=kind),
+        _publish_after_commit,
         find_keys=_no_keys,
-        serve=serve,
+        serve=_publish,
         needs=Needs.PUBLISH,
     )
 
+
+_GLOB: Final = optional(bytes).checked(_check_name)
+_CHANNELS: Final = STRINGS.at_least(0).checked(_check_name)
 
 _FLAGS: Final = "pubsub loading stale"
 
@@ -314,38 +276,15 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     *_subscription_commands(SHARDED),
     _publish_command(PLAIN),
     _publish_command(SHARDED),
-    RedisCommand(
-        "pubsub|channels",
-        -2,
-        _FLAGS,
-        check=_check_pubsub_names,
-        serve=partial(_pubsub_channels, PLAIN),
-        needs=Needs.USER,
-    ),
-    RedisCommand(
-        "pubsub|shardchannels",
-        -2,
-        _FLAGS,
-        check=_check_pubsub_names,
-        serve=partial(_pubsub_channels, SHARDED),
-        needs=Needs.USER,
-    ),
-    RedisCommand(
-        "pubsub|numsub", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_numsub, PLAIN), needs=Needs.USER
-    ),
-    RedisCommand(
-        "pubsub|shardnumsub",
-        -2,
-        _FLAGS,
-        check=_check_pubsub_names,
-        serve=partial(_pubsub_numsub, SHARDED),
-        needs=Needs.USER,
-    ),
+    RedisCommand("pubsub|channels", _FLAGS, _GLOB + fixed(kind=PLAIN), serve=_pubsub_channels, needs=Needs.USER),
+    RedisCommand("pubsub|shardchannels", _FLAGS, _GLOB + fixed(kind=SHARDED), serve=_pubsub_channels, needs=Needs.USER),
+    RedisCommand("pubsub|numsub", _FLAGS, _CHANNELS + fixed(kind=PLAIN), serve=_pubsub_numsub, needs=Needs.USER),
+    RedisCommand("pubsub|shardnumsub", _FLAGS, _CHANNELS + fixed(kind=SHARDED), serve=_pubsub_numsub, needs=Needs.USER),
     RedisCommand(
         "pubsub|numpat",
-        2,
         _FLAGS,
-        serve=lambda client, _: _query_subscribers(client, PATTERN, b"*", [], len),
+        NO_ARGUMENTS,
+        serve=lambda client: _query_subscribers(client, PATTERN, b"*", [], len),
         needs=Needs.USER,
     ),
 ]

@@ -20,6 +20,7 @@ from raftcache.auth.permissions import PrefixSet
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import Rounds, draw_key, result_as, shards_of_namespace
+from raftcache.gateway.redis.commands.arguments import CURSOR
 from raftcache.gateway.redis.commands.key_listing import (
     CURSOR_END,
     SCAN_WINDOW_SLOTS,
@@ -37,8 +38,9 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     require_known_slots,
     shards_served,
 )
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, in_steps, parse_integer
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand
 from raftcache.gateway.redis.execution.limits import command_memory
+from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.topology import ScanPosition
@@ -147,19 +149,16 @@ def _keys_per_page(pattern: GlobPattern) -> int:
     return max(1, PAGE_KEYS_MAX // pattern.match_cost)
 
 
-def _check_patterns(arguments: list[bytes], limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if a pattern among the arguments is too long. No other valid argument reaches that
-    limit.
-    """
-    for argument in arguments:
-        check_pattern(argument)
+def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
+    """Raises `InvalidRequest` if an argument is too long for a pattern. No other valid one reaches that limit."""
+    check_pattern(argument)
 
 
-def _scan(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs SCAN: parses the cursor and the options MATCH, COUNT and TYPE, and returns a deferred reply that reads the
+def _scan(client: RedisClient, cursor: int, options: ArgumentReader) -> object:
+    """Runs SCAN: parses the options MATCH, COUNT and TYPE, and returns a deferred reply that reads the
     next keys from the shards. Raises: `CommandError` for invalid arguments.
     """
-    return fan_out(client, partial(_scan_from_cursor, client, parse_scan(arguments)))
+    return fan_out(client, partial(_scan_from_cursor, client, parse_scan(cursor, options)))
 
 
 def _scan_from_cursor(client: RedisClient, options: ScanOptions) -> FanoutRounds:
@@ -281,9 +280,9 @@ def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[i
     return sorted(ranges, reverse=True)
 
 
-def _keys(client: RedisClient, arguments: list[bytes]) -> object:
+def _keys(client: RedisClient, glob: bytes) -> object:
     """Runs KEYS. Returns a deferred reply that collects the keys which match the pattern from the shards."""
-    return fan_out_whole(client, partial(_keys_rounds, client, GlobPattern(arguments[1])))
+    return fan_out_whole(client, partial(_keys_rounds, client, GlobPattern(glob)))
 
 
 def _key_prefix(pattern: GlobPattern) -> bytes:
@@ -308,7 +307,7 @@ def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
     return found.keys
 
 
-def _random_key(client: RedisClient, arguments: list[bytes]) -> object:
+def _random_key(client: RedisClient) -> object:
     """Runs RANDOMKEY. Returns a deferred reply that draws a key of the client's database from the shards."""
     rounds = _random_key_rounds if readable_keys(client).everything else _random_readable_key_rounds
     return fan_out(client, partial(rounds, client))
@@ -340,19 +339,17 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
     return key or None
 
 
-def _count_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
+def _count_in_slot(client: RedisClient, slot: int) -> object:
     """Runs CLUSTER COUNTKEYSINSLOT. Returns a deferred reply that counts the keys of one hash slot."""
-    slot = parse_integer(arguments[2])
     if not 0 <= slot < SLOT_COUNT:
         raise CommandError("ERR Invalid slot")
     return fan_out(client, partial(_slot_keys_rounds, client, slot, None))
 
 
-def _keys_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
+def _keys_in_slot(client: RedisClient, slot: int, keys_max: int) -> object:
     """Runs CLUSTER GETKEYSINSLOT. Returns a deferred reply that lists up to the requested number of keys of one hash
     slot.
     """
-    slot, keys_max = parse_integer(arguments[2]), parse_integer(arguments[3])
     if not 0 <= slot < SLOT_COUNT or keys_max < 0:
         raise CommandError("ERR Invalid slot or number of keys")
     return fan_out(client, partial(_slot_keys_rounds, client, slot, keys_max))
@@ -385,28 +382,29 @@ _FLAGS: Final = "readonly"
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         "scan",
-        -2,
         _FLAGS,
-        run=in_steps(run_scan),
-        check=_check_patterns,
+        CURSOR + OPTIONS.checked(_check_pattern),
+        run_scan,
         serve=_scan,
         in_multi="between",
         needs=Needs.SOME_READ,
     ),
     RedisCommand(
-        "keys",
-        2,
+        "keys", _FLAGS, STRING.checked(_check_pattern), run_keys, serve=_keys, in_multi="between", needs=Needs.SOME_READ
+    ),
+    RedisCommand("randomkey", _FLAGS, NO_ARGUMENTS, serve=_random_key, in_multi="between", needs=Needs.SOME_READ),
+]
+SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand(
+        "cluster|countkeysinslot", _FLAGS, INTEGER, serve=_count_in_slot, in_multi="between", needs=Needs.SOME_READ
+    ),
+    RedisCommand(
+        "cluster|getkeysinslot",
         _FLAGS,
-        run=in_steps(run_keys),
-        check=_check_patterns,
-        serve=_keys,
+        INTEGER + INTEGER,
+        serve=_keys_in_slot,
         in_multi="between",
         needs=Needs.SOME_READ,
     ),
-    RedisCommand("randomkey", 1, _FLAGS, serve=_random_key, in_multi="between", needs=Needs.SOME_READ),
-]
-SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("cluster|countkeysinslot", 3, _FLAGS, serve=_count_in_slot, in_multi="between", needs=Needs.SOME_READ),
-    RedisCommand("cluster|getkeysinslot", 4, _FLAGS, serve=_keys_in_slot, in_multi="between", needs=Needs.SOME_READ),
 ]
 """The commands on the keys of one slot, which only the cluster port has."""

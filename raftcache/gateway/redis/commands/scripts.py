@@ -33,12 +33,20 @@ from raftcache.gateway.redis.execution.command_table import (
     RedisCommand,
     SteppedReply,
     Steps,
-    parse_integer,
 )
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, decode_key_rights
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Lookahead, Mispredicted, Transcript
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import (
+    NO_ARGUMENTS,
+    OPTIONS,
+    STRING,
+    STRINGS,
+    ArgumentReader,
+    fixed,
+    parse_integer,
+)
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.lua.speculation import (
     MESSAGE_BYTES,
@@ -70,7 +78,6 @@ RIGHTS_CACHED_MAX: Final = 256
 CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
 """Encoded `KeyRights` that are longer are decoded for each script, and not cached."""
 
-_EVALS: Final[list[bytes]] = [b"EVAL", b"EVAL_RO"]
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
 
@@ -175,14 +182,15 @@ class _ScriptBridge:
         try:
             command = self._table.find(arguments)
         except CommandError as error:
-            name = text(arguments[0]).lower()
+            given, *rest = arguments
+            name = text(given).lower()
             if name in UNSUPPORTED:
                 raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
             if isinstance(error, UnknownCommand):
                 raise CommandError("ERR Unknown Redis command called from script") from None
             if isinstance(error, WrongArity):
                 raise CommandError("ERR Wrong number of args calling Redis command from script") from None
-            raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
+            raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(rest[0])}'") from None
         if "noscript" in command.flags:
             raise CommandError("ERR This Redis command is not allowed from script")
         if command.writes and not self._writes:
@@ -199,7 +207,8 @@ class _ScriptBridge:
             forbidden = rights.forbidden_on_keys(command, arguments, command.keys(arguments))
         elif command.needs is Needs.PUBLISH:
             what = "publish to the channel mentioned in the command"
-            forbidden = rights.forbidden_on_channel(arguments[1])
+            _, channel, _ = arguments
+            forbidden = rights.forbidden_on_channel(channel)
         else:
             what = "run this command or subcommand"
             forbidden = "" if command.needs is Needs.USER or command.lists_keys else "run this command in a script"
@@ -232,37 +241,36 @@ class ScriptCommands:
     def commands(self) -> list[RedisCommand[RedisClient]]:
         """Returns the definitions of the scripting commands for the command table."""
         writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
+        script = STRING.checked(_check_source)
         commands: list[RedisCommand[RedisClient]] = [
             RedisCommand(
                 "script|load",
-                3,
                 "noscript stale",
-                check=_check_load,
+                script,
                 on_accepted=self._cache_load,
                 serve=self._load,
                 needs=Needs.SCRIPTS,
             ),
-            RedisCommand("script|exists", -3, "noscript", serve=self._exists, needs=Needs.SCRIPTS),
-            RedisCommand("script|flush", -2, "noscript", serve=self._flush, needs=Needs.SCRIPTS),
-            RedisCommand("script|kill", 2, "noscript", serve=_kill, needs=Needs.SCRIPTS),
+            RedisCommand("script|exists", "noscript", STRINGS, serve=self._exists, needs=Needs.SCRIPTS),
+            RedisCommand("script|flush", "noscript", OPTIONS, serve=self._flush, needs=Needs.SCRIPTS),
+            RedisCommand("script|kill", "noscript", NO_ARGUMENTS, serve=_kill, needs=Needs.SCRIPTS),
         ]
-        for suffix, flags in [("", writing), ("_ro", reading)]:
+        for suffix, flags, may_write in [("", writing, True), ("_ro", reading, False)]:
             commands += [
                 RedisCommand(
                     f"eval{suffix}",
-                    -3,
                     flags,
-                    run=self._eval,
-                    check=_check_eval,
+                    script + STRING + STRINGS.at_least(0) + fixed(may_write=may_write),
+                    self._eval,
                     find_keys=_eval_keys,
                     on_accepted=self._cache_eval,
                     needs=Needs.EVAL,
                 ),
                 RedisCommand(
                     f"evalsha{suffix}",
-                    -3,
                     flags,
-                    run=_noscript,
+                    STRING + STRING + STRINGS.at_least(0) + fixed(may_write=may_write),
+                    _noscript,
                     find_keys=_eval_keys,
                     rewrite=self._evalsha_to_eval,
                     needs=Needs.EVAL,
@@ -270,25 +278,25 @@ class ScriptCommands:
             ]
         return commands
 
-    def _eval(self, view: SlotView, arguments: list[bytes]) -> object:
+    def _eval(self, view: SlotView, source: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> object:
         """Runs EVAL or EVAL_RO at the slot's leader, on the keys of `view`. Returns the script's reply if a speculative
         run of it is valid, and otherwise a deferred reply that starts a speculative or an ordinary run.
 
         Raises: `Mispredicted` if a speculative run turns out to be invalid.
         """
-        code, flags = _split_shebang(arguments[1])
+        code, flags = _split_shebang(source)
         lookahead = view.lookahead
         transcript: Transcript | None = None
-        if lookahead.transcripts and lookahead.transcripts[0][0] is arguments:
+        if lookahead.transcripts and lookahead.transcripts[0][0] is view.call.commands[view.position]:
             transcript = lookahead.transcripts.popleft()[1]
         elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
             return speculative
-        writes = len(arguments[0]) == len(b"EVAL") and b"no-writes" not in flags
-        bridge = _ScriptBridge(self._table, view, arguments[1], self._rights_of(view.call), writes=writes)
+        writes = may_write and b"no-writes" not in flags
+        bridge = _ScriptBridge(self._table, view, source, self._rights_of(view.call), writes=writes)
         if transcript is None:
             self._speculator.count_ordinary_run(view.call.user, code)
             return DeferredReply(
-                partial(self._start_script, bridge, view.call, [code, b"%d" % view.call.protocol, *arguments[2:]])
+                partial(self._start_script, bridge, view.call, [code, b"%d" % view.call.protocol, key_count, *inputs])
             )
         if bridge.replay(transcript):
             return EncodedReply(transcript.result)
@@ -342,13 +350,18 @@ class ScriptCommands:
         """Adds a command to `group`, with the values that its keys have in `view`, if it is a script that is fit for a
         speculative run. Returns whether it is. `protocol` is the RESP version of its client.
         """
-        if keyword(arguments[0]) not in _EVALS or len(arguments) > 3 + SCRIPT_PARTS_MAX:
+        if len(arguments) > 3 + SCRIPT_PARTS_MAX:
             return False
         size = 0
         for argument in arguments:
             size += len(argument)
         try:
-            code, keys = _split_shebang(arguments[1])[0], _eval_keys(arguments)
+            command = self._table.find(arguments)
+            # An EVALSHA that was not rewritten has no source.
+            if command.needs is not Needs.EVAL or command.rewrite is not None:
+                return False
+            _, source, *counted_inputs = arguments
+            code, keys = _split_shebang(source)[0], command.keys(arguments)
         except CommandError:
             return False
         if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.user, code):
@@ -360,7 +373,7 @@ class ScriptCommands:
                     self._speculator.back_off(view.call.user, code)
                     return False
                 group.add_key(key, None if item is None else item.value, 0 if item is None else item.expiry.left_ms)
-        group.add_script([code, b"3" if protocol == 3 else b"2", *arguments[2:]], size)
+        group.add_script([code, b"3" if protocol == 3 else b"2", *counted_inputs], size)
         return True
 
     def _start_group(
@@ -387,39 +400,44 @@ class ScriptCommands:
         user, source = request
         self._cache.add(user, source)
 
-    def _cache_eval(self, client: RedisClient, arguments: list[bytes]) -> None:
+    def _cache_eval(
+        self, client: RedisClient, source: bytes, key_count: bytes, inputs: list[bytes], may_write: bool
+    ) -> None:
         """Caches the script of an EVAL on the client's node, for later EVALSHAs of its user."""
-        self._cache.add(_user_of(client), arguments[1])
+        self._cache.add(_user_of(client), source)
 
-    def _cache_load(self, client: RedisClient, arguments: list[bytes]) -> None:
+    def _cache_load(self, client: RedisClient, source: bytes) -> None:
         """Caches the script of a SCRIPT LOAD inside MULTI at once, because an EVALSHA in the same transaction needs the
         source when it is queued.
         """
         if client.transaction.open:
-            self._cache.add(_user_of(client), arguments[2])
+            self._cache.add(_user_of(client), source)
 
-    def _evalsha_to_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
+    def _evalsha_to_eval(
+        self, client: RedisClient, sha: bytes, key_count: bytes, inputs: list[bytes], may_write: bool
+    ) -> list[bytes]:
         """Returns the arguments of the EVAL that an EVALSHA stands for, with the source from the cache.
 
         Raises: `CommandError` (NOSCRIPT) if the script is not cached. Inside MULTI it returns the arguments unchanged
         instead, so that EXEC reports the error. `PermissionDenied` takes the place of NOSCRIPT if the user could not
         run it anyway.
         """
-        name = keyword(arguments[1]).lower()
+        name = keyword(sha).lower()
         source = self._cache.get(_user_of(client), name)
         if source is not None:
-            return [keyword(arguments[0]).replace(b"SHA", b""), source, *arguments[2:]]
+            return [b"EVAL" if may_write else b"EVAL_RO", source, key_count, *inputs]
+        arguments = [b"EVALSHA" if may_write else b"EVALSHA_RO", sha, key_count, *inputs]
         if client.transaction.open:
             # The error belongs among the replies of EXEC.
             return arguments
         # Redis checks the number of keys first, if the name can be a SHA-1.
-        keys = _eval_keys(arguments)[:STEP_ARGUMENTS_MAX] if len(name) == 40 else []
+        keys = _eval_keys(sha, key_count, inputs, may_write)[:STEP_ARGUMENTS_MAX] if len(name) == 40 else []
         client.access.require(CommandCall(self._table.find(arguments), arguments, keys), client.namespace)
         raise CommandError(_NOSCRIPT)
 
-    def _load(self, client: RedisClient, arguments: list[bytes]) -> object:
+    def _load(self, client: RedisClient, source: bytes) -> object:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
-        source, user = arguments[2], _user_of(client)
+        user = _user_of(client)
         request = [_split_shebang(source)[0]]
         deadline_ns = self._gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
 
@@ -439,15 +457,15 @@ class ScriptCommands:
 
         return DeferredReply(start)
 
-    def _exists(self, client: RedisClient, arguments: list[bytes]) -> object:
+    def _exists(self, client: RedisClient, names: list[bytes]) -> object:
         """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 whose script this node has cached for the user, and otherwise 0."""
         user = _user_of(client)
-        return [int(self._cache.get(user, keyword(name).lower()) is not None) for name in arguments[2:]]
+        return [int(self._cache.get(user, keyword(name).lower()) is not None) for name in names]
 
-    def _flush(self, client: RedisClient, arguments: list[bytes]) -> object:
+    def _flush(self, client: RedisClient, options: ArgumentReader) -> object:
         """Runs SCRIPT FLUSH, which removes the user's scripts from the caches of all nodes. The deferred reply is OK."""
-        if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
-            raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+        options.accept_any((b"SYNC", b"ASYNC"))
+        options.finish("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         return DeferredReply(lambda done: self._flushes.send(_user_of(client), lambda _: done("OK")))
 
 
@@ -456,39 +474,32 @@ def _user_of(client: RedisClient) -> int:
     return client.access.permissions.user_id
 
 
-def _check_eval(arguments: list[bytes], limits: LimitsSection) -> None:
-    """Raises `BatchTooLarge` if the source in an EVAL is larger than `limits.transaction_bytes_max`."""
-    if len(arguments[1]) > (bytes_max := limits.transaction_bytes_max):
-        raise BatchTooLarge(
-            f"the script has {len(arguments[1])} bytes; limits.transaction_bytes_max allows {bytes_max}"
-        )
+def _check_source(source: bytes, limits: LimitsSection) -> None:
+    """Raises `BatchTooLarge` if a script is larger than `limits.transaction_bytes_max`."""
+    if len(source) > (bytes_max := limits.transaction_bytes_max):
+        raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
 
 
-def _check_load(arguments: list[bytes], limits: LimitsSection) -> None:
-    """Raises `BatchTooLarge` if the source in a SCRIPT LOAD is larger than `limits.transaction_bytes_max`."""
-    _check_eval(arguments[1:], limits)
-
-
-def _noscript(view: SlotView, arguments: list[bytes]) -> object:
+def _noscript(view: SlotView, sha: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> object:
     """Raises NOSCRIPT. An EVALSHA reaches the leader only if the client's node did not have its script."""
     raise CommandError(_NOSCRIPT)
 
 
-def _kill(client: RedisClient, arguments: list[bytes]) -> object:
+def _kill(client: RedisClient) -> object:
     """Runs SCRIPT KILL, which always fails with NOTBUSY, because scripts are stopped by their CPU limit instead."""
     raise CommandError("NOTBUSY No scripts in execution right now.")
 
 
-def _eval_keys(arguments: list[bytes]) -> list[bytes]:
+def _eval_keys(script: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> list[bytes]:
     """Returns the keys that an EVAL or EVALSHA declares, without empty strings, which some libraries send as
     placeholders. Raises: `CommandError` if their number is invalid.
     """
-    count = parse_integer(arguments[2])
+    count = parse_integer(key_count)
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
-    if count > len(arguments) - 3:
+    if count > len(inputs):
         raise CommandError("ERR Number of keys can't be greater than number of args")
-    return [key for key in arguments[3 : 3 + count] if key]
+    return [key for key in inputs[:count] if key]
 
 
 def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:

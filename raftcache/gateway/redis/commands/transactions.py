@@ -28,7 +28,6 @@ from raftcache.errors import InvalidRequest, PermissionDenied, Unavailable
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.execution.command_table import (
-    ALL_KEYS,
     WHOLE_DATABASE,
     CommandCall,
     DeferredReply,
@@ -38,6 +37,7 @@ from raftcache.gateway.redis.execution.command_table import (
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import KEYS, NO_ARGUMENTS
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
@@ -209,7 +209,7 @@ def _free_commands(client: RedisClient, queued: list[CommandCall]) -> None:
         client.env.pacer.start(clear_in_steps(queued))
 
 
-def _multi(client: RedisClient, arguments: list[bytes]) -> object:
+def _multi(client: RedisClient) -> object:
     """Runs MULTI, after which the client's commands are queued until EXEC. Raises: `CommandError` if it is nested."""
     if client.transaction.open:
         raise CommandError("ERR MULTI calls can not be nested")
@@ -217,7 +217,7 @@ def _multi(client: RedisClient, arguments: list[bytes]) -> object:
     return "OK"
 
 
-def _exec(client: RedisClient, arguments: list[bytes]) -> object:
+def _exec(client: RedisClient) -> object:
     """Runs EXEC: takes the client's queued transaction, and returns the deferred reply that runs it, or nil after a
     WATCH that failed temporarily. Raises: `CommandError` without MULTI, or if the transaction is discarded.
     """
@@ -265,37 +265,37 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
     return DeferredReply(lambda done: _RunningExec(client, transaction, done).proceed())
 
 
-def _discard(client: RedisClient, arguments: list[bytes]) -> object:
+def _discard(client: RedisClient) -> object:
     """Runs DISCARD, which drops the client's queued commands and watched keys. Raises: `CommandError` without MULTI."""
     if not client.transaction.open:
         raise CommandError("ERR DISCARD without MULTI")
     _free_commands(client, client.transaction.queued)
-    return _unwatch(client, arguments)
+    return _unwatch(client)
 
 
-def _unwatch(client: RedisClient, arguments: list[bytes]) -> object:
+def _unwatch(client: RedisClient) -> object:
     """Runs UNWATCH, which forgets the client's watched keys by resetting its transaction state. Returns OK."""
     client.transaction = MultiState()
     return "OK"
 
 
-def _watch(client: RedisClient, arguments: list[bytes]) -> object:
+def _watch(client: RedisClient, keys: list[bytes]) -> object:
     """Runs WATCH on the client's node: fetches each key's version tag (a value that changes with every write) from the
     slot's leader, and notes it in the client's transaction for EXEC to compare.
     """
-    transaction, keys = client.transaction, arguments[1:]
+    transaction = client.transaction
     if transaction.open:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     if transaction.watched and transaction.namespace != client.namespace:
-        return on_rejected(client, arguments[0], refusal(_OTHER_DATABASE))
+        return on_rejected(client, b"WATCH", refusal(_OTHER_DATABASE))
     calls = watch_calls(keys, pinned=client.pinned)
     slot = calls[0].slot_of(keys[0])
     if transaction.watched and transaction.watched_slot != slot:
-        return on_rejected(client, arguments[0], refusal(CROSSSLOT))
+        return on_rejected(client, b"WATCH", refusal(CROSSSLOT))
     try:
         check_call_size(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
     except InvalidRequest as error:
-        return on_rejected(client, arguments[0], error)
+        return on_rejected(client, b"WATCH", error)
 
     def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:
         if multi_slot.failure is None:
@@ -310,22 +310,22 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
     return DeferredReply(lambda done: client.env.pacer.start(client.multi_slot(calls, partial(note, done)).start()))
 
 
-def _key_version(view: SlotView, arguments: list[bytes]) -> object:
+def _key_version(view: SlotView, keys: list[bytes]) -> object:
     """Runs WATCH of one key at the leader. Returns the key's version tag, a value that changes with every write. For an
     absent key it returns the shard's revision instead, so that EXEC can check whether the key was created since.
     """
-    return view.watch_version(arguments[1])
+    return view.watch_version(keys[0])
 
 
 _FLAGS: Final = "noscript loading stale fast"
 _WATCH: Final[RedisCommand[RedisClient]] = RedisCommand(
-    "watch", -2, _FLAGS, ALL_KEYS, _key_version, serve=_watch, in_multi="now"
+    "watch", _FLAGS, KEYS, _key_version, serve=_watch, in_multi="now"
 )
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("multi", 1, _FLAGS, serve=_multi, in_multi="now", needs=Needs.USER),
-    RedisCommand("exec", 1, "noscript loading stale", serve=_exec, in_multi="now", needs=Needs.USER),
-    RedisCommand("discard", 1, _FLAGS, serve=_discard, in_multi="now", needs=Needs.USER),
-    RedisCommand("unwatch", 1, _FLAGS, serve=_unwatch, needs=Needs.USER),
+    RedisCommand("multi", _FLAGS, NO_ARGUMENTS, serve=_multi, in_multi="now", needs=Needs.USER),
+    RedisCommand("exec", "noscript loading stale", NO_ARGUMENTS, serve=_exec, in_multi="now", needs=Needs.USER),
+    RedisCommand("discard", _FLAGS, NO_ARGUMENTS, serve=_discard, in_multi="now", needs=Needs.USER),
+    RedisCommand("unwatch", _FLAGS, NO_ARGUMENTS, serve=_unwatch, needs=Needs.USER),
     _WATCH,
 ]

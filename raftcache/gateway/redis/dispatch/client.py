@@ -344,7 +344,7 @@ class RedisClient(ClientState):
         command = call.command
         if self.transaction.open and command.in_multi != "now":
             return self._queue(call, pending)
-        wait = None if command.waits is None else command.waits(call.arguments)
+        wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
         if command.serve is not None or wait is not None:
             pending.blocks = wait is not None
             self._exclusive, self._exclusive_call, self._exclusive_wait = pending, call, wait
@@ -383,7 +383,7 @@ class RedisClient(ClientState):
         """
         gateway, limiter, on_accepted = self.env.gateway, self.env.limiter, command.on_accepted
         if command.rewrite is not None:
-            arguments = command.rewrite(self, arguments)
+            arguments = command.parser.call(command.rewrite, arguments, self)
             command = self.table.find(arguments)
         call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.limits), self.pinned)
         self.access.require(call, self.transaction.selected or self.namespace)
@@ -398,7 +398,7 @@ class RedisClient(ClientState):
         if command.serve is None and gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
         if on_accepted is not None:
-            on_accepted(self, arguments)
+            command.parser.call(on_accepted, arguments, self)
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:
@@ -428,7 +428,7 @@ class RedisClient(ClientState):
         """
         assert call.command.serve is not None, f"{call.command.name} is a command on keys"
         try:
-            reply = call.command.serve(self, call.arguments)
+            reply = call.command.parser.call(call.command.serve, call.arguments, self)
             if isinstance(reply, DeferredReply):
                 # Reply in a later event-loop iteration: such commands are costly, and a pipeline of them would stall
                 # the loop.

@@ -9,6 +9,7 @@ about connections.
 - `running_call`: the progress of one leader call through its commands.
 - `lookahead`: the commands of a batch that are still to run, for speculative runs of scripts.
 - `command_table`: the definition of a command, and the lookup by name.
+- `syntax`: declares and parses the arguments of a command.
 - `key_rights`: checks commands and the calls of scripts against a user's rights on keys and channels.
 - `slot_view`: the keys of a slot, overlaid with the uncommitted writes of a batch and of one call.
 - `collection_pages`: reads the pages of hashes, lists and other collections for a call.

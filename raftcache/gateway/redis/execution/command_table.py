@@ -2,14 +2,13 @@
 
 A command on keys has a function `run`. It is the command's only implementation, and is used alone, in MULTI and in
 scripts. Any other command has a function `serve`, which runs on the node to which the client is connected. Both get the
-arguments with the command's name first, and return a reply (see `replies`).
+parameters that the command declares (see `syntax`), and return a reply (see `replies`).
 
 A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` that
-takes longer is a generator, wrapped by `in_steps`. A `serve` that takes longer returns `Pacer.deferred_reply`. The
+takes longer is a generator, or returns one. A `serve` that takes longer returns `Pacer.deferred_reply`. The
 module `limits` bounds all other costs.
 """
 
-import re
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum
@@ -19,17 +18,10 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import (
-    SHARDED_HINT,
-    CommandError,
-    UnknownCommand,
-    WrongArity,
-    keyword,
-    refusal,
-    text,
-)
+from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
+from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_asked_key, check_key
+from raftcache.statemachine.model.limits import check_asked_key, check_key
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
@@ -40,14 +32,9 @@ AnyClient = TypeVar("AnyClient")
 Steps = Generator[None, None, object]
 """A generator that does long work, yields wherever the work may pause, and returns its result."""
 
-NO_KEYS: Final = (0, 0, 0)
-"""The key positions of a command without keys. Like the constants below it is `(first, last, step)`, as in COMMAND
-INFO, and a last position of -1 means the last argument.
-"""
-ONE_KEY: Final = (1, 1, 1)
-TWO_KEYS: Final = (1, 2, 1)
-ALL_KEYS: Final = (1, -1, 1)
-PAIRS: Final = (1, -1, 2)
+
+Translation = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOperation, Result], object]]
+"""The functions `build` and `reply` of a `NativeOp`, for a command whose parameters have the types `Ts`."""
 
 STEP_ARGUMENTS_MAX: Final = 10_000
 """The maximum number of arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a
@@ -65,7 +52,6 @@ WRITE: Final = 2
 """The bit in `RedisCommand.key_access` which says that the command may change the key."""
 
 _KEY_ACCESS: Final[dict[str, int]] = {"r": READ, "w": WRITE, "rw": READ | WRITE}
-_INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 
 
 class Needs(Enum):
@@ -112,10 +98,14 @@ class NativeOp:
     used when the command is alone in its request.
     """
 
-    operation: Callable[[list[bytes]], KeyOperation | None]
-    """Builds the operation from the command's arguments, or returns None if these arguments need the general path."""
+    parser: CommandParser
+    build: Callable[..., KeyOperation | None]
     reply: Callable[[KeyOperation, Result], object]
     """Builds the Redis reply from the operation and its result."""
+
+    def operation(self, arguments: list[bytes]) -> KeyOperation | None:
+        """Returns the operation, or None if these arguments need the general path. Raises: `CommandError`."""
+        return self.parser.call(self.build, arguments)
 
 
 @dataclass(slots=True)
@@ -141,7 +131,7 @@ class DeferredReply:
 
 @dataclass(slots=True)
 class SteppedReply:
-    """What a Redis command on keys returns if its work may take long. The caller runs the generator `steps`, which
+    """What `CommandTable.run` returns if the work may take long. The caller runs the generator `steps`, which
     yields at least every 100 microseconds, and returns the reply or raises its `CommandError`. No other command of the
     batch runs meanwhile.
     """
@@ -167,98 +157,94 @@ class Wait:
     """Whether the command waits only for its first key, because the others are destinations."""
 
 
-def in_steps(run: Callable[[SlotView, list[bytes]], Steps]) -> Callable[[SlotView, list[bytes]], object]:
-    """Turns a generator function that implements a Redis command into a function that `RedisCommand` takes as `run`."""
-    return lambda view, arguments: SteppedReply(run(view, arguments))
-
-
 class RedisCommand(Generic[AnyClient]):
     """The definition of one Redis command: how to validate it, find its keys and run it.
 
     Name, arity, flags and key positions are as COMMAND INFO shows them. A command on keys has `run`, which executes at
     the leader of its slot. Any other command has `serve`, which executes on the client's node.
+
+    Every function gets the parameters that `syntax` declares, and is called through `parser`.
     """
 
     def __init__(
         self,
         name: str,
-        arity: int,
-        flags: str = "",
-        positions: tuple[int, int, int] = NO_KEYS,
-        run: Callable[[SlotView, list[bytes]], object] | None = None,
+        flags: str,
+        syntax: Syntax[*Ts],
+        run: Callable[[SlotView, *Ts], object] | None = None,
         *,
-        native_op: NativeOp | None = None,
+        native_op: "Translation[*Ts] | None" = None,
         split: SplitRule | None = None,
-        check: Callable[[list[bytes], LimitsSection], None] | None = None,
-        find_keys: Callable[[list[bytes]], list[bytes]] | None = None,
-        rewrite: Callable[[AnyClient, list[bytes]], list[bytes]] | None = None,
-        on_accepted: Callable[[AnyClient, list[bytes]], None] | None = None,
-        serve: Callable[[AnyClient, list[bytes]], object] | None = None,
+        check: Callable[[LimitsSection, *Ts], None] | None = None,
+        find_keys: Callable[[*Ts], list[bytes]] | None = None,
+        rewrite: Callable[[AnyClient, *Ts], list[bytes]] | None = None,
+        on_accepted: Callable[[AnyClient, *Ts], None] | None = None,
+        serve: Callable[[AnyClient, *Ts], object] | None = None,
         in_multi: str = "after",
+        while_subscribed: bool = False,
         paced: bool = False,
         bulk: bool = False,
         needs: Needs | None = None,
         access: str = "",
-        reads_if: Callable[[list[bytes]], bool] | None = None,
-        reads_any_key_if: Callable[[list[bytes]], bool] | None = None,
-        waits: Callable[[list[bytes]], Wait | None] | None = None,
+        reads_if: Callable[[*Ts], bool] | None = None,
+        reads_any_key_if: Callable[[*Ts], bool] | None = None,
+        waits: Callable[[*Ts], Wait | None] | None = None,
     ) -> None:
         self.name = name
         """The name in lower case. A subcommand is written as `client|id`."""
         self.method = f"redis.{name}"
         """The name under which metrics and the audit log see the command, such as `redis.get`."""
-        self.arity = arity
-        """The number of arguments including the name. A negative arity `-n` means at least `n`."""
+        self.parser: CommandParser = CommandParser(name, syntax.parts)
+        self.arity: int = self.parser.arity
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
         self.creates_keys = "denyoom" in self.flags
         """Whether the command fails at once if one of its keys cannot be stored, for example because it is too long.
         Other commands treat such a key as absent, and fail only if they try to store it, as RENAME may.
         """
-        self.key_positions = positions
-        self.needs: Needs = needs or (Needs.KEYS if positions[0] else Needs.ADMIN)
+        self.key_positions: tuple[int, int, int] = self.parser.key_positions
+        declares_keys = self.key_positions[0] > 0 or self.parser.key_count_at > 0
+        self.has_movable_keys: bool = find_keys is not None or self.parser.key_count_at > 0
+        """Whether `key_positions` do not tell all keys."""
+        self.needs: Needs = needs or (Needs.KEYS if declares_keys else Needs.ADMIN)
         self.key_access: list[int] = [_KEY_ACCESS[each] for each in (access or ("rw" if self.writes else "r")).split()]
         """What the command does to each of its keys in order, as the bits `READ` and `WRITE`. The last entry holds for
         all further keys. It is given as `access`, such as `"r rw"`. By default a command that writes also reads.
         """
-        self.reads_if = reads_if
-        """An optional function that returns whether the given arguments make a write-only command read its keys too, as
-        the option GET does for SET.
-        """
-        self.reads_any_key_if = reads_any_key_if
-        """An optional function that returns whether the given arguments make the command read keys that they do not
-        name, as a pattern of SORT does. The user must then be allowed to read all keys.
-        """
-        self.run = run
+        self._reads_if: Callable[..., bool] | None = reads_if
+        self._reads_any_key_if: Callable[..., bool] | None = reads_any_key_if
+        self.run: Callable[..., object] | None = run
         """Executes the command on the keys of one slot, and returns its reply."""
-        self.waits = waits
+        self.waits: Callable[..., Wait | None] | None = waits
         """For a blocking command, a function that returns its timeout and wake-up condition, or None if the given
         arguments do not block. It raises the same `CommandError` for invalid arguments as `run`.
         """
-        self.native_op = native_op
+        self.native_op: NativeOp | None = (
+            None if native_op is None else NativeOp(self.parser, native_op[0], native_op[1])
+        )
         self.split = split
-        self.check = check
-        """Raises `InvalidRequest` for arguments that Redis accepts and raftcache does not. Inside MULTI it is called
-        when the command is queued.
-        """
-        self.find_keys = find_keys
-        """Returns the keys of a command whose keys have no fixed positions, such as EVAL."""
-        self.rewrite = rewrite
+        self._check: Callable[..., None] | None = check
+        """Does what `Syntax.checked` does, for a limit that depends on several arguments."""
+        self._find_keys: Callable[..., list[bytes]] | None = find_keys
+        """Returns the keys of a command whose syntax does not declare them, such as XREAD."""
+        self.rewrite: Callable[..., list[bytes]] | None = rewrite
         """Returns the arguments to run instead, using what only the client's node knows. For example, it turns EVALSHA
         into EVAL. It runs before the user's rights are checked, and must store nothing.
         """
-        self.on_accepted = on_accepted
+        self.on_accepted: Callable[..., None] | None = on_accepted
         """Called on the client's node when the command has passed all checks, before it is queued or run."""
-        self.serve = serve
+        self.serve: Callable[..., object] | None = serve
         """Executes the command on the client's node, and returns its reply."""
         self.lists_keys: bool = run is not None and self.needs is Needs.SOME_READ
         """Whether the command lists or counts keys, and can do so at the leader in a pinned database's transaction."""
-        self.on_keys: bool = serve is None or positions[0] > 0 or find_keys is not None or self.lists_keys
+        self.on_keys: bool = serve is None or declares_keys or find_keys is not None or self.lists_keys
         """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
         self.in_multi = in_multi
         """When `serve` is called inside MULTI: `now`, without queueing; `after` the transaction's commands on keys; or
         `between` the commands queued before it and those queued after it.
         """
+        self.while_subscribed = while_subscribed
+        """Whether a RESP2 client may send the command while it has subscriptions."""
         self.paced = paced or split is not None
         """Whether the command is checked and run a few arguments at a time, so that it may have more than
         `STEP_ARGUMENTS_MAX`.
@@ -273,14 +259,24 @@ class RedisCommand(Generic[AnyClient]):
         """Returns the keys among the command's arguments. Raises: `CommandError` if the arguments that locate them are
         invalid.
         """
-        if self.find_keys is not None:
-            return self.find_keys(arguments)
-        first, last, step = self.key_positions
-        if last == 1:
-            return [arguments[1]]
-        if last < 0:
-            return arguments[first : len(arguments) + last + 1 : step]
-        return arguments[first : last + 1] if first else []
+        return self.parser.keys(arguments) if self._find_keys is None else self.parser.call(self._find_keys, arguments)
+
+    def reads_its_keys(self, arguments: list[bytes]) -> bool:
+        """Returns whether `reads_if` says that a write-only command reads its keys too, as SET does with GET."""
+        return self._holds(self._reads_if, arguments)
+
+    def reads_any_key(self, arguments: list[bytes]) -> bool:
+        """Returns whether `reads_any_key_if` says that the command reads keys which it does not name, as SORT does with
+        a pattern. The user must then be allowed to read all keys.
+        """
+        return self._holds(self._reads_any_key_if, arguments)
+
+    def _holds(self, condition: Callable[..., bool] | None, arguments: list[bytes]) -> bool:
+        """Returns whether there is a `condition` that the arguments meet. Invalid ones do, to be on the safe side."""
+        try:
+            return condition is not None and self.parser.call(condition, arguments)
+        except CommandError:
+            return True
 
     def checked_keys(self, arguments: list[bytes], limits: LimitsSection) -> list[bytes]:
         """Checks the arguments against the limits, and returns the keys among them. Checking first ensures that no
@@ -303,8 +299,9 @@ class RedisCommand(Generic[AnyClient]):
             raise BatchTooLarge(
                 f"the keys have {key_bytes} bytes; limits.transaction_bytes_max allows {limits.transaction_bytes_max}"
             )
-        if self.check is not None:
-            self.check(arguments, limits)
+        self.parser.check(arguments, limits)
+        if self._check is not None and (parameters := self.parser.parse_if_valid(arguments)) is not None:
+            self._check(limits, *parameters)
         return keys
 
 
@@ -320,9 +317,8 @@ class CommandTable:
         for command in commands:
             name, _, subcommand = command.name.upper().encode().partition(b"|")
             if subcommand:
-                self.commands.setdefault(name, RedisCommand(name.decode().lower(), -2)).subcommands[subcommand] = (
-                    command
-                )
+                parent = self.commands.setdefault(name, RedisCommand(name.decode().lower(), "", STRINGS))
+                parent.subcommands[subcommand] = command
             else:
                 self.commands[name] = command
 
@@ -364,7 +360,9 @@ class CommandTable:
                         f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
                     )
             view.may_add = command.creates_keys
-            return command.run(view, arguments)
+            reply: Any = command.parser.call(command.run, arguments, view)
+            # Compiled generators have no common class.
+            return SteppedReply(reply) if hasattr(reply, "__next__") else reply
         except CommandError as error:
             return error
 
@@ -380,21 +378,6 @@ def _unknown_command(arguments: list[bytes]) -> CommandError:
         shown += b"'%b' " % argument[: 128 - len(shown)]
     rest = shown.decode("utf-8", "surrogateescape")
     return UnknownCommand(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
-
-
-def wrong_arity(name: str) -> CommandError:
-    """Returns Redis' error for a call of the command `name` with too many or too few arguments."""
-    return WrongArity(f"ERR wrong number of arguments for '{name}' command")
-
-
-def parse_integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:
-    """Parses an argument as a signed 64-bit decimal integer, without a plus sign or leading zeros.
-
-    Raises: `CommandError` with the text `error` if it is not one.
-    """
-    if _INTEGER.fullmatch(argument) and INTEGER_MIN <= (number := int(argument)) <= INTEGER_MAX:
-        return number
-    raise CommandError(error)
 
 
 @dataclass(slots=True)

@@ -36,11 +36,9 @@ class KeyRights:
         """
         if self._all_keys:
             return ""
-        reads_any_key_if = command.reads_any_key_if
-        if reads_any_key_if is not None and not self.readable.everything and reads_any_key_if(arguments):
+        if not self.readable.everything and command.reads_any_key(arguments):
             return f"read all keys in namespace '{self.namespace}'"
-        last, reads_if = len(command.key_access) - 1, command.reads_if
-        reads_all = reads_if is not None and reads_if(arguments)
+        last, reads_all = len(command.key_access) - 1, command.reads_its_keys(arguments)
         for place, key in enumerate(keys):
             access = command.key_access[min(place, last)]
             if access & WRITE and not self.writable.contains(key):

@@ -137,7 +137,7 @@ class Tracker:
             return
         feed = self._feed_of(namespace)
         feed.readers[tracking] = None
-        reads_unnamed_keys = command.reads_any_key_if is not None and command.reads_any_key_if(arguments)
+        reads_unnamed_keys = command.reads_any_key(arguments)
         for name in command.keys(arguments):
             key = namespace, name
             if reads_unnamed_keys or not feed.is_live or key_count > CALL_KEYS_MAX or len(name) > LONG_KEY_BYTES:

@@ -2,7 +2,7 @@
 
 A command gets its collection from `SlotView.collection`, which returns an empty one for an absent key. It checks all
 its arguments and the types of all its keys before the first change, and calls `SlotView.save` only if it has changed
-something. A command whose work grows with its collection or its arguments is a generator (see `in_steps`).
+something. A command whose work grows with its collection or its arguments is a generator.
 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
 - `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
@@ -13,5 +13,5 @@ something. A command whose work grows with its collection or its arguments is a 
 - `sort`: SORT and SORT_RO.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
 - `replies`: builds long replies a page at a time.
-- `arguments`: checks and parses the arguments that several types share.
+- `arguments`: declares and parses the arguments that several types share.
 """

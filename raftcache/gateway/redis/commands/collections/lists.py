@@ -6,37 +6,38 @@ The functions of the blocking commands, such as BLPOP, make one attempt. The pac
 from collections.abc import Generator
 from typing import Final
 
+from raftcache.gateway.redis.commands.arguments import parse_at_least
 from raftcache.gateway.redis.commands.collections.arguments import (
     ELEMENTS_PER_STEP,
-    check_elements,
-    mpop_keys,
-    parse_at_least,
-    parse_mpop,
+    MPOP_COUNT,
+    MPOP_KEYS,
+    TIMEOUT,
+    parse_negatable,
+    parse_pop_count,
     parse_timeout_seconds,
     rank_range,
 )
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    NO_KEYS,
-    ONE_KEY,
-    TWO_KEYS,
-    Needs,
-    RedisCommand,
-    SteppedReply,
-    Steps,
-    Wait,
-    in_steps,
-    parse_integer,
-    wrong_arity,
-)
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps, Wait
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.execution.syntax import (
+    INTEGER,
+    KEY,
+    KEYS,
+    OPTIONS,
+    STRING,
+    VALUE,
+    VALUES,
+    ArgumentReader,
+    fixed,
+    one_of,
+    optional,
+    parse_integer,
+)
+from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.element_list import ElementList
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 from raftcache.statemachine.model.results import ValueType
-
-_ENDS: Final = (b"LEFT", b"RIGHT")
 
 _COPY_RATIO_MIN: Final = 200
 _COPY_BYTES_MAX: Final = 1 << 20
@@ -56,55 +57,39 @@ def _list_to_write(view: SlotView, key: bytes) -> ElementList:
     return ElementList(view.collection(key, ValueType.LIST))
 
 
-def _is_l(letter: int) -> bool:
-    """Returns whether a byte of a command's name is the letter L in either case, which stands for the left end."""
-    return letter | 0x20 == 0x6C
-
-
-def _is_left(argument: bytes) -> bool:
-    """Returns whether an argument is LEFT. Raises: `CommandError` if it is not RIGHT either."""
-    if keyword(argument) not in _ENDS:
-        raise CommandError(SYNTAX_ERROR)
-    return keyword(argument) == b"LEFT"
-
-
-def _push(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs LPUSH or RPUSH, which add elements at one end, or LPUSHX or RPUSHX, which do so only if the list exists.
-    Returns the new length.
-    """
-    elements, left = _list_to_write(view, arguments[1]), _is_l(arguments[0][0])
-    if len(arguments[0]) == len(b"LPUSHX") and not elements.length():
-        return 0
-    if len(arguments) > 3:
-        return SteppedReply(_push_many(view, arguments, elements, left=left))
-    elements.push(arguments[2], left=left)
-    view.save(arguments[1], elements.collection, b"lpush" if left else b"rpush")
+def _push(view: SlotView, key: bytes, added: list[bytes], left: bool) -> object:
+    """Runs LPUSH or RPUSH, which add elements at one end. Returns the new length."""
+    elements = _list_to_write(view, key)
+    if len(added) > 1:
+        return _push_many(view, key, added, elements, left=left)
+    elements.push(added[0], left=left)
+    view.save(key, elements.collection, b"lpush" if left else b"rpush")
     return elements.length()
 
 
-def _push_many(view: SlotView, arguments: list[bytes], elements: ElementList, *, left: bool) -> Steps:
-    """Adds the elements among the arguments of a push command to one end of its list, and returns the new length."""
-    for at in range(2, len(arguments)):
-        elements.push(arguments[at], left=left)
-        if not at % ELEMENTS_PER_STEP:
+def _pushx(view: SlotView, key: bytes, added: list[bytes], left: bool) -> object:
+    """Runs LPUSHX or RPUSHX, which push only if the list exists."""
+    return 0 if view.get(key) is None else _push(view, key, added, left)
+
+
+def _push_many(view: SlotView, key: bytes, added: list[bytes], elements: ElementList, *, left: bool) -> Steps:
+    """Adds `added` to one end of `elements`, the list under `key`, and returns the new length."""
+    for at, element in enumerate(added):
+        elements.push(element, left=left)
+        if not (at + 1) % ELEMENTS_PER_STEP:
             yield
-    view.save(arguments[1], elements.collection, b"lpush" if left else b"rpush")
+    view.save(key, elements.collection, b"lpush" if left else b"rpush")
     return elements.length()
 
 
-def _pop(view: SlotView, arguments: list[bytes]) -> object:
+def _pop(view: SlotView, key: bytes, count: int | None, left: bool) -> object:
     """Runs LPOP or RPOP. Without a count it removes and returns the element at one end, and with one an array of up to
     so many. It returns nil if the key is absent.
     """
-    key, left = arguments[1], _is_l(arguments[0][0])
-    if len(arguments) == 2:
-        elements = _list_to_write(view, key)
-        return _pop_one(view, key, elements, left=left) if elements.length() else None
-    if len(arguments) > 3:
-        raise wrong_arity("lpop" if left else "rpop")
-    count = parse_at_least(arguments[2], 0, "ERR value is out of range, must be positive")
     elements = _list_to_write(view, key)
-    return SteppedReply(_pop_many(view, key, elements, count, left=left)) if elements.length() else NULL_ARRAY
+    if count is None:
+        return _pop_one(view, key, elements, left=left) if elements.length() else None
+    return _pop_many(view, key, elements, count, left=left) if elements.length() else NULL_ARRAY
 
 
 def _pop_one(view: SlotView, key: bytes, elements: ElementList, *, left: bool) -> bytes:
@@ -126,25 +111,22 @@ def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, 
     return reply.finish()
 
 
-def _bpop(view: SlotView, arguments: list[bytes]) -> Steps:
+def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Steps:
     """Runs one attempt of BLPOP or BRPOP, which pop from the first of their lists that exists. Returns that key and the
     element, or nil.
     """
-    parse_timeout_seconds(arguments[-1])
-    for at in range(1, len(arguments) - 1):
-        key = arguments[at]
+    for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
-            return [key, _pop_one(view, key, _list_to_write(view, key), left=_is_l(arguments[0][1]))]
+            return [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
         if not at % ELEMENTS_PER_STEP:
             yield
     return NULL_ARRAY
 
 
-def _mpop(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs LMPOP, or one attempt of BLMPOP, which pop up to COUNT elements from the first of their lists that exists.
+def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
+    """Runs LMPOP, which pops up to COUNT elements from the first of its lists that exists.
     Returns that key and an array of the elements, or nil.
     """
-    keys, left, count = parse_mpop(arguments, _ENDS)
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
@@ -154,32 +136,32 @@ def _mpop(view: SlotView, arguments: list[bytes]) -> Steps:
     return NULL_ARRAY
 
 
-def _parse_ends(arguments: list[bytes]) -> tuple[bool, bool]:
-    """Returns whether LMOVE, RPOPLPUSH or a blocking form of them pops at the left end, and whether it pushes there."""
-    return (_is_left(arguments[3]), _is_left(arguments[4])) if len(arguments) > 4 else (False, True)
+def _blmpop(view: SlotView, timeout: bytes, keys: list[bytes], left: bool, count: int) -> Steps:
+    """Runs one attempt of BLMPOP. Redis checks its timeout last."""
+    parse_timeout_seconds(timeout)
+    return _mpop(view, keys, left, count)
 
 
-def _move(view: SlotView, arguments: list[bytes]) -> object:
+def _move(
+    view: SlotView, key: bytes, destination: bytes, from_left: bool, to_left: bool, timeout_ms: int = 0
+) -> object:
     """Runs LMOVE or RPOPLPUSH, or one attempt of BLMOVE or BRPOPLPUSH. They move an element from one end of a list to
     one end of another or the same. Returns the element, or nil if the source is absent.
     """
-    from_left, to_left = _parse_ends(arguments)
-    if not len(arguments) % 2:
-        parse_timeout_seconds(arguments[-1])
-    source = _list_to_write(view, arguments[1])
+    source = _list_to_write(view, key)
     if not source.length():
         return None
-    target = _list_to_write(view, arguments[2])
+    target = _list_to_write(view, destination)
     element = source.pop(left=from_left)
     target.push(element, left=to_left)
-    view.save(arguments[2], target.collection, b"lpush" if to_left else b"rpush")
-    view.save(arguments[1], source.collection, b"lpop" if from_left else b"rpop")
+    view.save(destination, target.collection, b"lpush" if to_left else b"rpush")
+    view.save(key, source.collection, b"lpop" if from_left else b"rpop")
     return element
 
 
-def _llen(view: SlotView, arguments: list[bytes]) -> object:
+def _llen(view: SlotView, key: bytes) -> object:
     """Runs LLEN. Returns the number of elements, which is 0 for an absent key."""
-    return _list_to_read(view, arguments[1]).length()
+    return _list_to_read(view, key).length()
 
 
 def _position_of(index: bytes, length: int) -> int:
@@ -190,30 +172,29 @@ def _position_of(index: bytes, length: int) -> int:
     return number % length if -length <= number < length else -1
 
 
-def _lindex(view: SlotView, arguments: list[bytes]) -> object:
+def _lindex(view: SlotView, key: bytes, index: bytes) -> object:
     """Runs LINDEX. Returns the element at an index, or nil if there is none."""
-    elements = _list_to_read(view, arguments[1])
-    position = _position_of(arguments[2], elements.length()) if elements.length() else -1
+    elements = _list_to_read(view, key)
+    position = _position_of(index, elements.length()) if elements.length() else -1
     return None if position < 0 else elements.get(position)
 
 
-def _lset(view: SlotView, arguments: list[bytes]) -> object:
+def _lset(view: SlotView, key: bytes, index: bytes, element: bytes) -> object:
     """Runs LSET, which replaces the element at an index."""
-    elements = _list_to_write(view, arguments[1])
+    elements = _list_to_write(view, key)
     if not elements.length():
         raise CommandError("ERR no such key")
-    position = _position_of(arguments[2], elements.length())
+    position = _position_of(index, elements.length())
     if position < 0:
         raise CommandError("ERR index out of range")
-    elements.replace(position, arguments[3])
-    view.save(arguments[1], elements.collection, b"lset")
+    elements.replace(position, element)
+    view.save(key, elements.collection, b"lset")
     return "OK"
 
 
-def _lrange(view: SlotView, arguments: list[bytes]) -> Steps:
+def _lrange(view: SlotView, key: bytes, start: int, stop: int) -> Steps:
     """Runs LRANGE. Returns the elements between two indexes, both included."""
-    start, stop = parse_integer(arguments[2]), parse_integer(arguments[3])
-    elements, reply = _list_to_read(view, arguments[1]), ReplyBuilder(view)
+    elements, reply = _list_to_read(view, key), ReplyBuilder(view)
     lo, hi = rank_range(start, stop, elements.length())
     for chunk in elements.chunks(lo, hi):
         reply.add(chunk)
@@ -221,20 +202,19 @@ def _lrange(view: SlotView, arguments: list[bytes]) -> Steps:
     return reply.finish()
 
 
-def _ltrim(view: SlotView, arguments: list[bytes]) -> Steps:
+def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> Steps:
     """Runs LTRIM, which keeps only the elements between two indexes, both included."""
-    start, stop = parse_integer(arguments[2]), parse_integer(arguments[3])
-    elements = _list_to_write(view, arguments[1])
+    elements = _list_to_write(view, key)
     length = elements.length()
     lo, hi = rank_range(start, stop, length)
     if lo == hi:
-        view.delete(arguments[1])
+        view.delete(key)
     elif (yield from _is_cheap_to_copy(view, elements, lo, hi)):
-        yield from _keep_copy(view, arguments[1], elements, lo, hi)
+        yield from _keep_copy(view, key, elements, lo, hi)
     elif hi - lo < length:
         yield from elements.remove_end(length - hi, left=False)
         yield from elements.remove_end(lo, left=True)
-        view.save(arguments[1], elements.collection, b"ltrim")
+        view.save(key, elements.collection, b"ltrim")
     return "OK"
 
 
@@ -267,45 +247,43 @@ def _keep_copy(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: i
     view.save(key, kept.collection, b"ltrim", item.expiry)
 
 
-def _lrem(view: SlotView, arguments: list[bytes]) -> Steps:
+def _lrem(view: SlotView, key: bytes, count: int, element: bytes) -> Steps:
     """Runs LREM, which removes the first `count` elements equal to a given one, the last ones if `count` is negative,
     or all if it is 0. Returns how many it has removed.
     """
-    count, elements = parse_integer(arguments[2]), _list_to_write(view, arguments[1])
+    elements = _list_to_write(view, key)
     before = elements.length()
-    yield from elements.remove_equal(arguments[3], abs(count) or before, left=count >= 0)
+    yield from elements.remove_equal(element, abs(count) or before, left=count >= 0)
     if elements.length() < before:
-        view.save(arguments[1], elements.collection, b"lrem")
+        view.save(key, elements.collection, b"lrem")
     return before - elements.length()
 
 
-def _linsert(view: SlotView, arguments: list[bytes]) -> Steps:
+def _linsert(view: SlotView, key: bytes, after: bool, pivot: bytes, element: bytes) -> Steps:
     """Runs LINSERT, which inserts an element before or after the first one equal to a pivot. Returns the new length, -1
     if there is no such pivot, or 0 if the key is absent.
     """
-    if keyword(arguments[2]) not in (b"BEFORE", b"AFTER"):
-        raise CommandError(SYNTAX_ERROR)
-    elements, position = _list_to_write(view, arguments[1]), int(keyword(arguments[2]) == b"AFTER")
+    elements, position = _list_to_write(view, key), int(after)
     for chunk in elements.chunks(0, elements.length()):
-        if arguments[3] in chunk:
-            elements.insert(position + chunk.index(arguments[3]), arguments[4])
-            view.save(arguments[1], elements.collection, b"linsert")
+        if pivot in chunk:
+            elements.insert(position + chunk.index(pivot), element)
+            view.save(key, elements.collection, b"linsert")
             return elements.length()
         position += len(chunk)
         yield
     return -1 if elements.length() else 0
 
 
-def _lpos(view: SlotView, arguments: list[bytes]) -> Steps:
+def _lpos(view: SlotView, key: bytes, element: bytes, options: ArgumentReader) -> Steps:
     """Runs LPOS. Returns the index of the first element equal to a given one, or nil; with COUNT, an array of indexes.
     RANK says with which match to begin and from which end, and MAXLEN how many elements to compare.
     """
-    rank, count, compared_max = yield from _parse_lpos(arguments)
-    elements, reply = _list_to_read(view, arguments[1]), ReplyBuilder(view)
+    rank, count, compared_max = yield from _parse_lpos(options)
+    elements, reply = _list_to_read(view, key), ReplyBuilder(view)
     length, skipped, distance = elements.length(), abs(rank) - 1, 0
     for chunk in elements.chunks(0, min(compared_max or length, length), left=rank > 0):
-        if arguments[2] in chunk:
-            matches = [distance + at for at, each in enumerate(chunk) if each == arguments[2]]
+        if element in chunk:
+            matches = [distance + at for at, each in enumerate(chunk) if each == element]
             found = [each if rank > 0 else length - 1 - each for each in matches[min(skipped, len(matches)) :]]
             skipped = max(0, skipped - len(matches))
             if found and count < 0:
@@ -318,82 +296,77 @@ def _lpos(view: SlotView, arguments: list[bytes]) -> Steps:
     return None if count < 0 else reply.finish()
 
 
-def _parse_lpos(arguments: list[bytes]) -> Generator[None, None, tuple[int, int, int]]:
+def _parse_lpos(options: ArgumentReader) -> Generator[None, None, tuple[int, int, int]]:
     """Returns the options RANK, COUNT and MAXLEN of LPOS, which are 1, -1 and 0 if absent. Raises: `CommandError`."""
     rank, count, compared_max = 1, -1, 0
-    for at in range(3, len(arguments), 2):
-        option = keyword(arguments[at]) if at + 1 < len(arguments) else b""
-        if option == b"RANK":
-            rank = parse_integer(arguments[at + 1])
-            if rank == INTEGER_MIN:
-                raise CommandError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
+    while options.left():
+        if options.accept(b"RANK"):
+            rank = parse_negatable(options.take())
             if not rank:
                 raise CommandError(
                     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative "
                     "to start from the end of the list"
                 )
-        elif option == b"COUNT":
-            count = parse_at_least(arguments[at + 1], 0, "ERR COUNT can't be negative")
-        elif option == b"MAXLEN":
-            compared_max = parse_at_least(arguments[at + 1], 0, "ERR MAXLEN can't be negative")
+        elif options.accept(b"COUNT"):
+            count = parse_at_least(options.take(), 0, "ERR COUNT can't be negative")
+        elif options.accept(b"MAXLEN"):
+            compared_max = parse_at_least(options.take(), 0, "ERR MAXLEN can't be negative")
         else:
             raise CommandError(SYNTAX_ERROR)
-        if at % 64 == 1:
+        if options.left() > 64:
             yield
     return rank, count, compared_max
 
 
-def _pop_waits(arguments: list[bytes]) -> Wait:
+def _pop_waits(keys: list[bytes], timeout_ms: int, left: bool) -> Wait:
     """Returns the timeout of a BLPOP or BRPOP and what it waits for: one element in any of its lists."""
-    return Wait(ValueType.LIST, parse_timeout_seconds(arguments[-1]))
+    return Wait(ValueType.LIST, timeout_ms)
 
 
-def _mpop_waits(arguments: list[bytes]) -> Wait:
+def _mpop_waits(timeout: bytes, keys: list[bytes], left: bool, count: int) -> Wait:
     """Returns the timeout of a BLMPOP and what it waits for: elements in any of its lists."""
-    count = parse_mpop(arguments, _ENDS)[2]
-    return Wait(ValueType.LIST, parse_timeout_seconds(arguments[1]), count)
+    return Wait(ValueType.LIST, parse_timeout_seconds(timeout), count)
 
 
-def _move_waits(arguments: list[bytes]) -> Wait:
+def _move_waits(key: bytes, destination: bytes, from_left: bool, to_left: bool, timeout_ms: int) -> Wait:
     """Returns the timeout of a BLMOVE or BRPOPLPUSH and what it waits for: one element in its source, the first key."""
-    _parse_ends(arguments)
-    return Wait(ValueType.LIST, parse_timeout_seconds(arguments[-1]), first_key_only=True)
+    return Wait(ValueType.LIST, timeout_ms, first_key_only=True)
 
+
+_LEFT: Final = fixed(left=True)
+_RIGHT: Final = fixed(left=False)
+_END: Final = one_of({b"LEFT": True, b"RIGHT": False})
+_SIDE: Final = one_of({b"BEFORE": False, b"AFTER": True})
+_COUNT: Final = optional(parse_pop_count, arity_error=True)
 
 _ADDS: Final = "write denyoom fast"
 _BLOCKING_MOVE: Final = "write denyoom blocking"
-_KEYS_BEFORE_TIMEOUT: Final = (1, -2, 1)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("lpush", -3, _ADDS, ONE_KEY, _push, check=check_elements, bulk=True, access="w"),
-    RedisCommand("rpush", -3, _ADDS, ONE_KEY, _push, check=check_elements, bulk=True, access="w"),
-    RedisCommand("lpushx", -3, _ADDS, ONE_KEY, _push, check=check_elements, bulk=True, access="w"),
-    RedisCommand("rpushx", -3, _ADDS, ONE_KEY, _push, check=check_elements, bulk=True, access="w"),
-    RedisCommand("lpop", -2, "write fast", ONE_KEY, _pop),
-    RedisCommand("rpop", -2, "write fast", ONE_KEY, _pop),
-    RedisCommand("lmpop", -4, "write movablekeys", NO_KEYS, in_steps(_mpop), find_keys=mpop_keys, needs=Needs.KEYS),
-    RedisCommand("lmove", 5, "write denyoom", TWO_KEYS, _move, access="rw w"),
-    RedisCommand("rpoplpush", 3, "write denyoom", TWO_KEYS, _move, access="rw w"),
-    RedisCommand("llen", 2, "readonly fast", ONE_KEY, _llen),
-    RedisCommand("lindex", 3, "readonly", ONE_KEY, _lindex),
-    RedisCommand("lrange", 4, "readonly", ONE_KEY, in_steps(_lrange)),
-    RedisCommand("lpos", -3, "readonly", ONE_KEY, in_steps(_lpos)),
-    RedisCommand("lset", 4, "write denyoom", ONE_KEY, _lset, check=check_elements, access="w"),
-    RedisCommand("linsert", 5, "write denyoom", ONE_KEY, in_steps(_linsert), check=check_elements),
-    RedisCommand("ltrim", 4, "write", ONE_KEY, in_steps(_ltrim), access="w"),
-    RedisCommand("lrem", 4, "write", ONE_KEY, in_steps(_lrem)),
-    RedisCommand("blpop", -3, "write blocking", _KEYS_BEFORE_TIMEOUT, in_steps(_bpop), waits=_pop_waits),
-    RedisCommand("brpop", -3, "write blocking", _KEYS_BEFORE_TIMEOUT, in_steps(_bpop), waits=_pop_waits),
+    RedisCommand("lpush", _ADDS, KEY + VALUES + _LEFT, _push, bulk=True, access="w"),
+    RedisCommand("rpush", _ADDS, KEY + VALUES + _RIGHT, _push, bulk=True, access="w"),
+    RedisCommand("lpushx", _ADDS, KEY + VALUES + _LEFT, _pushx, bulk=True, access="w"),
+    RedisCommand("rpushx", _ADDS, KEY + VALUES + _RIGHT, _pushx, bulk=True, access="w"),
+    RedisCommand("lpop", "write fast", KEY + _COUNT + _LEFT, _pop),
+    RedisCommand("rpop", "write fast", KEY + _COUNT + _RIGHT, _pop),
+    RedisCommand("lmpop", "write movablekeys", MPOP_KEYS + _END + MPOP_COUNT, _mpop),
+    RedisCommand("lmove", "write denyoom", KEY + KEY + _END + _END, _move, access="rw w"),
+    RedisCommand("rpoplpush", "write denyoom", KEY + KEY + _RIGHT + _LEFT, _move, access="rw w"),
+    RedisCommand("llen", "readonly fast", KEY, _llen),
+    RedisCommand("lindex", "readonly", KEY + STRING, _lindex),
+    RedisCommand("lrange", "readonly", KEY + INTEGER + INTEGER, _lrange),
+    RedisCommand("lpos", "readonly", KEY + STRING + OPTIONS, _lpos),
+    RedisCommand("lset", "write denyoom", KEY + STRING + VALUE, _lset, access="w"),
+    RedisCommand("linsert", "write denyoom", KEY + _SIDE + VALUE + VALUE, _linsert),
+    RedisCommand("ltrim", "write", KEY + INTEGER + INTEGER, _ltrim, access="w"),
+    RedisCommand("lrem", "write", KEY + INTEGER + STRING, _lrem),
+    RedisCommand("blpop", "write blocking", KEYS + TIMEOUT + _LEFT, _bpop, waits=_pop_waits),
+    RedisCommand("brpop", "write blocking", KEYS + TIMEOUT + _RIGHT, _bpop, waits=_pop_waits),
     RedisCommand(
-        "blmpop",
-        -5,
-        "write blocking movablekeys",
-        NO_KEYS,
-        in_steps(_mpop),
-        find_keys=mpop_keys,
-        needs=Needs.KEYS,
-        waits=_mpop_waits,
+        "blmpop", "write blocking movablekeys", STRING + MPOP_KEYS + _END + MPOP_COUNT, _blmpop, waits=_mpop_waits
     ),
-    RedisCommand("blmove", 6, _BLOCKING_MOVE, TWO_KEYS, _move, access="rw w", waits=_move_waits),
-    RedisCommand("brpoplpush", 4, _BLOCKING_MOVE, TWO_KEYS, _move, access="rw w", waits=_move_waits),
+    RedisCommand("blmove", _BLOCKING_MOVE, KEY + KEY + _END + _END + TIMEOUT, _move, access="rw w", waits=_move_waits),
+    RedisCommand(
+        "brpoplpush", _BLOCKING_MOVE, KEY + KEY + _RIGHT + _LEFT + TIMEOUT, _move, access="rw w", waits=_move_waits
+    ),
 ]

@@ -3,42 +3,50 @@
 Redis promises no order of members, but returns a small set of integers sorted, and programs rely on that. So do these.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
+from raftcache.gateway.redis.commands.arguments import CURSOR, parse_at_least
 from raftcache.gateway.redis.commands.collections.arguments import (
     ELEMENTS_PER_STEP,
-    check_elements,
-    counted_keys,
-    parse_at_least,
+    parse_negatable,
+    parse_pop_count,
+    read_keys,
 )
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, SET, ReplyBuilder
 from raftcache.gateway.redis.commands.collections.unordered import (
     SORTED_INTEGERS_MAX,
     are_integers,
-    parse_random_count,
     random_chunks,
     remove_named,
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    ALL_KEYS,
-    ONE_KEY,
-    TWO_KEYS,
-    Needs,
-    RedisCommand,
-    Steps,
-    in_steps,
-)
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.execution.syntax import (
+    KEY,
+    KEYS,
+    NAME,
+    OPTIONS,
+    STRING,
+    STRINGS,
+    VALUES,
+    ArgumentReader,
+    Syntax,
+    counted_keys,
+    fixed,
+    optional,
+)
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.set_algebra import BlockMemory, difference, intersection, union
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.results import ValueType
+
+_Combine = Callable[[list[FieldMap], BlockMemory], Iterator[list[bytes]]]
+"""A function that yields the intersection, union or difference of sets, a few members at a time."""
 
 
 class _MeteredMemory(BlockMemory):
@@ -100,40 +108,37 @@ def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET)
 # --- One set ----------------------------------------------------------------------------------------------------------
 
 
-def _sadd(view: SlotView, arguments: list[bytes]) -> Steps:
+def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> Steps:
     """Runs SADD, which adds members. Returns the number of those that are new."""
-    members = _set_to_write(view, arguments[1])
+    members = _set_to_write(view, key)
     before = members.length()
-    for at in range(2, len(arguments)):
-        members.put(arguments[at], b"")
-        if not at % ELEMENTS_PER_STEP:
+    for at, member in enumerate(added):
+        members.put(member, b"")
+        if not (at + 1) % ELEMENTS_PER_STEP:
             yield
     if members.length() > before:
-        view.save(arguments[1], members.collection, b"sadd")
+        view.save(key, members.collection, b"sadd")
     return members.length() - before
 
 
-def _srem(view: SlotView, arguments: list[bytes]) -> Steps:
+def _srem(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs SREM, which removes members, and the key with the last one. Returns the number of members that it has
     removed.
     """
-    return remove_named(view, arguments, _set_to_write(view, arguments[1]), b"srem")
+    return remove_named(view, key, names, _set_to_write(view, key), b"srem")
 
 
-def _spop(view: SlotView, arguments: list[bytes]) -> Steps:
+def _spop(view: SlotView, key: bytes, wanted: int | None) -> Steps:
     """Runs SPOP, which removes random members. Without a count it returns one member or nil, and with one a set."""
-    if len(arguments) > 3:
-        raise CommandError(SYNTAX_ERROR)
-    count = 1 if len(arguments) == 2 else parse_at_least(arguments[2], 0, "ERR value is out of range, must be positive")
-    members = _set_to_write(view, arguments[1])
-    count = min(count, members.length())
+    members = _set_to_write(view, key)
+    count = min(1 if wanted is None else wanted, members.length())
     reply: object
-    if len(arguments) == 2:
+    if wanted is None:
         reply = _pop(view, members) if count else None
     elif count == members.length():
         reply = yield from _reply_with(view, _members_in(members.chunks()))
         if count:
-            view.delete(arguments[1])
+            view.delete(key)
         return reply
     else:
         popped = ReplyBuilder(view, SET)
@@ -142,7 +147,7 @@ def _spop(view: SlotView, arguments: list[bytes]) -> Steps:
             yield
         reply = popped.finish()
     if count:
-        view.save(arguments[1], members.collection, b"spop")
+        view.save(key, members.collection, b"spop")
     return reply
 
 
@@ -153,39 +158,36 @@ def _pop(view: SlotView, members: FieldMap) -> bytes:
     return member
 
 
-def _scard(view: SlotView, arguments: list[bytes]) -> object:
+def _scard(view: SlotView, key: bytes) -> object:
     """Runs SCARD. Returns the number of members, which is 0 for an absent key."""
-    return _set_to_read(view, arguments[1]).length()
+    return _set_to_read(view, key).length()
 
 
-def _sismember(view: SlotView, arguments: list[bytes]) -> object:
+def _sismember(view: SlotView, key: bytes, member: bytes) -> object:
     """Runs SISMEMBER. Returns 1 if the set has the member, and otherwise 0."""
-    return int(_set_to_read(view, arguments[1]).get(arguments[2]) is not None)
+    return int(_set_to_read(view, key).get(member) is not None)
 
 
-def _smismember(view: SlotView, arguments: list[bytes]) -> Steps:
+def _smismember(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs SMISMEMBER. Returns for each argument 1 if the set has it as a member, and otherwise 0."""
-    members, reply = _set_to_read(view, arguments[1]), ReplyBuilder(view)
-    for at in range(2, len(arguments), ELEMENTS_PER_STEP):
-        reply.add([int(members.get(member) is not None) for member in arguments[at : at + ELEMENTS_PER_STEP]])
+    members, reply = _set_to_read(view, key), ReplyBuilder(view)
+    for at in range(0, len(names), ELEMENTS_PER_STEP):
+        reply.add([int(members.get(member) is not None) for member in names[at : at + ELEMENTS_PER_STEP]])
         yield
     return reply.finish()
 
 
-def _smembers(view: SlotView, arguments: list[bytes]) -> Steps:
+def _smembers(view: SlotView, key: bytes) -> Steps:
     """Runs SMEMBERS. Returns all members."""
-    return _reply_with(view, _members_in(_set_to_read(view, arguments[1]).chunks()))
+    return _reply_with(view, _members_in(_set_to_read(view, key).chunks()))
 
 
-def _srandmember(view: SlotView, arguments: list[bytes]) -> Steps:
+def _srandmember(view: SlotView, key: bytes, count: int | None) -> Steps:
     """Runs SRANDMEMBER. Without a count it returns one random member, or nil. With one it returns an array of members.
     A negative count allows a member to repeat.
     """
-    if len(arguments) > 3:
-        raise CommandError(SYNTAX_ERROR)
-    count = 1 if len(arguments) == 2 else parse_random_count(arguments[2])
-    members = _set_to_read(view, arguments[1])
-    if len(arguments) == 2:
+    members = _set_to_read(view, key)
+    if count is None:
         return members.item_at(view.random.randrange(members.length()))[0] if members.length() else None
     if count >= members.length():
         return (yield from _reply_with(view, _members_in(members.chunks()), ARRAY))
@@ -196,27 +198,27 @@ def _srandmember(view: SlotView, arguments: list[bytes]) -> Steps:
     return reply.finish()
 
 
-def _sscan(view: SlotView, arguments: list[bytes]) -> Steps:
+def _sscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:
     """Runs SSCAN. Returns the next cursor and some members."""
-    return scan_fields(view, arguments, ValueType.SET, None)
+    return scan_fields(view, key, cursor, options, ValueType.SET, None)
 
 
 # --- Several sets -----------------------------------------------------------------------------------------------------
 
 
-def _smove(view: SlotView, arguments: list[bytes]) -> object:
+def _smove(view: SlotView, key: bytes, destination: bytes, member: bytes) -> object:
     """Runs SMOVE, which moves a member from one set to another. Returns 1 if the first set had it, and otherwise 0."""
-    source, member = _set_to_write(view, arguments[1]), arguments[3]
+    source = _set_to_write(view, key)
     if not source.length():
         return 0
-    target = _set_to_write(view, arguments[2])
-    if arguments[1] == arguments[2]:
+    target = _set_to_write(view, destination)
+    if key == destination:
         return int(source.get(member) is not None)
     if source.remove(member) is None:
         return 0
-    view.save(arguments[1], source.collection, b"srem")
+    view.save(key, source.collection, b"srem")
     if target.put(member, b"") is None:
-        view.save(arguments[2], target.collection, b"sadd")
+        view.save(destination, target.collection, b"sadd")
     return 1
 
 
@@ -234,47 +236,36 @@ def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, li
     return sets
 
 
-def _combined(view: SlotView, name: bytes, sets: list[FieldMap]) -> Iterator[list[bytes]]:
-    """Yields the intersection, union or difference of `sets`, a few members at a time. The command's `name`, which
-    begins with SINTER, SUNION or SDIFF, selects the operation.
-    """
-    memory = _MeteredMemory(view.meter)
-    if name.startswith(b"SINTER"):
-        return intersection(sets, memory)
-    return union(sets, memory) if name.startswith(b"SUNION") else difference(sets, memory)
-
-
-def _combine(view: SlotView, arguments: list[bytes]) -> Steps:
+def _combine(view: SlotView, keys: list[bytes], combine: _Combine) -> Steps:
     """Runs SINTER, SUNION or SDIFF, which return the members that are in all sets, in any, or only in the first."""
-    sets = yield from _sets_to_read(view, arguments[1:])
-    return (yield from _reply_with(view, _combined(view, keyword(arguments[0]), sets)))
+    sets = yield from _sets_to_read(view, keys)
+    return (yield from _reply_with(view, combine(sets, _MeteredMemory(view.meter))))
 
 
-def _combine_and_store(view: SlotView, arguments: list[bytes]) -> Steps:
+def _combine_and_store(view: SlotView, destination: bytes, keys: list[bytes], combine: _Combine, name: str) -> Steps:
     """Runs SINTERSTORE, SUNIONSTORE or SDIFFSTORE. They replace the first key by the set that SINTER, SUNION or SDIFF
     returns for the others, or delete it if that is empty, and return the number of members.
     """
-    sets = yield from _sets_to_read(view, arguments[2:])
+    sets = yield from _sets_to_read(view, keys)
     result = FieldMap(view.new_collection(ValueType.SET))
-    for members in _combined(view, keyword(arguments[0]), sets):
+    for members in combine(sets, _MeteredMemory(view.meter)):
         for member in members:
             result.put(member, b"")
             if not result.length() % ELEMENTS_PER_STEP:
                 yield
         yield
-    view.save(arguments[1], result.collection, arguments[0].lower())
+    view.save(destination, result.collection, name.encode())
     return result.length()
 
 
-def _sintercard(view: SlotView, arguments: list[bytes]) -> Steps:
+def _sintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> Steps:
     """Runs SINTERCARD. Returns the number of members that are in all sets, but no more than a LIMIT other than 0."""
-    end, limit = 2 + _key_count(arguments), 0
-    for at in range(end, len(arguments), 2):
-        if keyword(arguments[at]) != b"LIMIT" or at + 1 == len(arguments):
-            raise CommandError(SYNTAX_ERROR)
-        limit = parse_at_least(arguments[at + 1], 0, "ERR LIMIT can't be negative")
+    limit = 0
+    while options.accept(b"LIMIT"):
+        limit = parse_at_least(options.take(), 0, "ERR LIMIT can't be negative")
         yield
-    sets = yield from _sets_to_read(view, arguments[2:end])
+    options.finish()
+    sets = yield from _sets_to_read(view, keys)
     count, memory = 0, _MeteredMemory(view.meter)
     for members in intersection(sets, memory, limit):
         count += len(members)
@@ -285,44 +276,31 @@ def _sintercard(view: SlotView, arguments: list[bytes]) -> Steps:
     return count
 
 
-def _key_count(arguments: list[bytes]) -> int:
-    """Returns the number of keys that the arguments of SINTERCARD announce. Raises: `CommandError` if it is invalid."""
-    count = parse_at_least(arguments[1], 1, "ERR numkeys should be greater than 0")
-    if count > len(arguments) - 2:
-        raise CommandError("ERR Number of keys can't be greater than number of args")
-    return count
-
-
-def _sintercard_keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of SINTERCARD, or an empty list if its argument `numkeys` is invalid."""
-    return counted_keys(arguments, 1)
-
+_INTER: Final[Syntax[_Combine]] = fixed(combine=intersection)
+_UNION: Final[Syntax[_Combine]] = fixed(combine=union)
+_DIFF: Final[Syntax[_Combine]] = fixed(combine=difference)
+_COUNTED_KEYS: Final = counted_keys(
+    lambda reader: read_keys(reader, "ERR Number of keys can't be greater than number of args")
+)
 
 _STORES: Final = "write denyoom"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("sadd", -3, "write denyoom fast", ONE_KEY, in_steps(_sadd), check=check_elements, bulk=True),
-    RedisCommand("srem", -3, "write fast", ONE_KEY, in_steps(_srem), bulk=True),
-    RedisCommand("spop", -2, "write fast", ONE_KEY, in_steps(_spop)),
-    RedisCommand("scard", 2, "readonly fast", ONE_KEY, _scard),
-    RedisCommand("sismember", 3, "readonly fast", ONE_KEY, _sismember),
-    RedisCommand("smismember", -3, "readonly fast", ONE_KEY, in_steps(_smismember), bulk=True),
-    RedisCommand("smembers", 2, "readonly", ONE_KEY, in_steps(_smembers)),
-    RedisCommand("srandmember", -2, "readonly", ONE_KEY, in_steps(_srandmember)),
-    RedisCommand("sscan", -3, "readonly", ONE_KEY, in_steps(_sscan)),
-    RedisCommand("smove", 4, "write fast", TWO_KEYS, _smove, access="rw w"),
-    RedisCommand("sinter", -2, "readonly", ALL_KEYS, in_steps(_combine)),
-    RedisCommand("sunion", -2, "readonly", ALL_KEYS, in_steps(_combine)),
-    RedisCommand("sdiff", -2, "readonly", ALL_KEYS, in_steps(_combine)),
-    RedisCommand("sinterstore", -3, _STORES, ALL_KEYS, in_steps(_combine_and_store), access="w r"),
-    RedisCommand("sunionstore", -3, _STORES, ALL_KEYS, in_steps(_combine_and_store), access="w r"),
-    RedisCommand("sdiffstore", -3, _STORES, ALL_KEYS, in_steps(_combine_and_store), access="w r"),
-    RedisCommand(
-        "sintercard",
-        -3,
-        "readonly movablekeys",
-        run=in_steps(_sintercard),
-        find_keys=_sintercard_keys,
-        needs=Needs.KEYS,
-    ),
+    RedisCommand("sadd", "write denyoom fast", KEY + VALUES, _sadd, bulk=True),
+    RedisCommand("srem", "write fast", KEY + STRINGS, _srem, bulk=True),
+    RedisCommand("spop", "write fast", KEY + optional(parse_pop_count), _spop),
+    RedisCommand("scard", "readonly fast", KEY, _scard),
+    RedisCommand("sismember", "readonly fast", KEY + STRING, _sismember),
+    RedisCommand("smismember", "readonly fast", KEY + STRINGS, _smismember, bulk=True),
+    RedisCommand("smembers", "readonly", KEY, _smembers),
+    RedisCommand("srandmember", "readonly", KEY + optional(parse_negatable), _srandmember),
+    RedisCommand("sscan", "readonly", KEY + CURSOR + OPTIONS, _sscan),
+    RedisCommand("smove", "write fast", KEY + KEY + STRING, _smove, access="rw w"),
+    RedisCommand("sinter", "readonly", KEYS + _INTER, _combine),
+    RedisCommand("sunion", "readonly", KEYS + _UNION, _combine),
+    RedisCommand("sdiff", "readonly", KEYS + _DIFF, _combine),
+    RedisCommand("sinterstore", _STORES, KEY + KEYS + _INTER + NAME, _combine_and_store, access="w r"),
+    RedisCommand("sunionstore", _STORES, KEY + KEYS + _UNION + NAME, _combine_and_store, access="w r"),
+    RedisCommand("sdiffstore", _STORES, KEY + KEYS + _DIFF + NAME, _combine_and_store, access="w r"),
+    RedisCommand("sintercard", "readonly movablekeys", _COUNTED_KEYS + OPTIONS, _sintercard),
 ]

@@ -17,8 +17,9 @@ from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import SCORE_BYTES_MAX, parse_score
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import ONE_KEY, RedisCommand, Steps, in_steps, parse_integer
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, ArgumentReader, fixed
 from raftcache.gateway.redis.protocol.replies import (
     SHARDED_HINT,
     SYNTAX_ERROR,
@@ -69,64 +70,67 @@ class _SortOptions:
     by: bytes | None = None
     gets: list[bytes] = field(default_factory=list)
     store: bytes | None = None
+    has_pattern: bool = False
+    """Whether any BY or GET names other keys."""
 
 
-def _options_in(arguments: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yields each option of a SORT command in upper case, with its operands. If an option lacks an operand, its name is
-    yielded as b"".
-    """
-    at = 2
-    while at < len(arguments):
-        option = keyword(arguments[at])
-        end = at + 1 + _OPERANDS.get(option, 0)
-        yield option if end <= len(arguments) else b"", arguments[at + 1 : end]
-        at = end
+def _operands_of(reader: ArgumentReader, wanted: tuple[bytes, ...]) -> Iterator[bytes]:
+    """Yields the operand of each of the `wanted` options. It skips invalid ones, which fail only when SORT runs."""
+    while reader.left():
+        option = keyword(reader.take())
+        if option in _OPERANDS:
+            operands = reader.take_many(min(_OPERANDS[option], reader.left()))
+            if option in wanted:
+                yield from operands
 
 
-def _parse_options(arguments: list[bytes]) -> Generator[None, None, _SortOptions]:
+def _parse_options(reader: ArgumentReader, may_store: bool) -> Generator[None, None, _SortOptions]:
     """Returns the options of SORT or SORT_RO. Raises: `CommandError`."""
     options = _SortOptions()
-    for option, operands in _options_in(arguments):
-        if option in (b"ASC", b"DESC"):
-            options.descending = option == b"DESC"
-        elif option == b"ALPHA":
+    while reader.left():
+        if order := reader.accept_any((b"ASC", b"DESC")):
+            options.descending = order == b"DESC"
+        elif reader.accept(b"ALPHA"):
             options.alpha = True
-        elif option == b"LIMIT":
-            options.offset, options.count = max(0, parse_integer(operands[0])), parse_integer(operands[1])
-        elif option == b"BY":
-            options.by, options.sorts = operands[0], options.sorts and b"*" in operands[0]
-        elif option == b"GET":
-            options.gets.append(operands[0])
-        elif option == b"STORE" and keyword(arguments[0]) == b"SORT":
-            options.store = operands[0]
+        elif reader.accept(b"LIMIT", 2):
+            options.offset, options.count = max(0, reader.integer()), reader.integer()
+        elif reader.accept(b"BY"):
+            options.by = reader.take()
+            options.sorts &= b"*" in options.by
+            options.has_pattern |= b"*" in options.by
+        elif reader.accept(b"GET"):
+            options.gets.append(reader.take())
+            options.has_pattern |= b"*" in options.gets[-1]
+        elif may_store and reader.accept(b"STORE"):
+            options.store = reader.take()
         else:
             raise CommandError(SYNTAX_ERROR)
         yield
     return options
 
 
-def _sort_keys(arguments: list[bytes]) -> list[bytes]:
+def _sort_keys(key: bytes, reader: ArgumentReader, may_store: bool) -> list[bytes]:
     """Returns the key that SORT sorts, followed by that of its last STORE if it has one."""
-    return [arguments[1], *[operands[0] for option, operands in _options_in(arguments) if option == b"STORE"][-1:]]
+    return [key, *list(_operands_of(reader, (b"STORE",)))[-1:]]
 
 
-def _has_pattern(arguments: list[bytes]) -> bool:
+def _has_pattern(key: bytes, reader: ArgumentReader, may_store: bool) -> bool:
     """Returns whether a SORT command reads keys that its arguments do not name."""
-    return any(option in (b"BY", b"GET") and b"*" in operands[0] for option, operands in _options_in(arguments))
+    return any(b"*" in pattern for pattern in _operands_of(reader, (b"BY", b"GET")))
 
 
-def _sort(view: SlotView, arguments: list[bytes]) -> Steps:
+def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -> Steps:
     """Runs SORT or SORT_RO. Returns the sorted elements, or for each of them what the GET patterns find. With STORE
     these replace another key as a list, and their number is returned.
     """
-    options = yield from _parse_options(arguments)
-    if not is_pinned(view.call.namespace) and _has_pattern(arguments):
+    options = yield from _parse_options(reader, may_store)
+    if not is_pinned(view.call.namespace) and options.has_pattern:
         raise refusal(f"ERR BY and GET patterns of SORT may name keys of other slots. {SHARDED_HINT}")
-    item = view.look_up(arguments[1])
+    item = view.look_up(key)
     source = view.new_collection(ValueType.LIST) if item is None else item.collection
     if source is None or source.value_type not in (ValueType.LIST, ValueType.SET, ValueType.ZSET):
         raise CommandError(WRONGTYPE)
-    in_script = view.call.commands[view.position] is not arguments
+    in_script = view.call.commands[view.position] is not reader.arguments
     if not options.sorts and source.value_type is ValueType.SET and (options.store is not None or in_script):
         # Redis sorts here too, because what is stored must not depend on the arbitrary order of a set.
         options.sorts, options.alpha, options.by = True, True, None
@@ -243,13 +247,14 @@ def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         "sort",
-        -2,
         "write denyoom movablekeys",
-        ONE_KEY,
-        in_steps(_sort),
+        KEY + OPTIONS + fixed(may_store=True),
+        _sort,
         find_keys=_sort_keys,
         access="r w",
         reads_any_key_if=_has_pattern,
     ),
-    RedisCommand("sort_ro", -2, "readonly movablekeys", ONE_KEY, in_steps(_sort), reads_any_key_if=_has_pattern),
+    RedisCommand(
+        "sort_ro", "readonly movablekeys", KEY + OPTIONS + fixed(may_store=False), _sort, reads_any_key_if=_has_pattern
+    ),
 ]

@@ -6,8 +6,9 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import ValueTooLarge
-from raftcache.gateway.redis.execution.command_table import parse_integer
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
+from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
+from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal
 from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
 
 ID_PARTS: Final = Struct(">QQ")
@@ -70,8 +71,8 @@ def _parse_bound(argument: bytes, missing_sequence: int) -> bytes:
 class AddOptions:
     """The options of XADD, or of XTRIM, which has only those that trim."""
 
-    def __init__(self, arguments: list[bytes], *, adds: bool) -> None:
-        """Parses the arguments of XADD if `adds`, and otherwise those of XTRIM. Raises: `CommandError`."""
+    def __init__(self, options: ArgumentReader, *, adds: bool) -> None:
+        """Reads the options and the id of XADD if `adds`, and otherwise those of XTRIM. Raises: `CommandError`."""
         self.length_max = -1
         """The value of the option MAXLEN, which is the most entries to keep, or -1 without that option."""
         self.id_min = b""
@@ -85,12 +86,12 @@ class AddOptions:
         self.new_id = b""
         """The id of the new entry, or b"" for `*`. Its sequence number is 0 unless `has_sequence`."""
         self.has_sequence = False
-        at = self._parse_options(arguments, adds)
-        self.fields_at = at + 1
-        """The position of the first field among the arguments of XADD."""
-        if at < len(arguments) and arguments[at] != b"*":
-            self.has_sequence = not arguments[at].endswith(b"-*")
-            self.new_id = parse_id(arguments[at] if self.has_sequence else arguments[at][:-1] + b"0")
+        self._read_options(options, adds)
+        if not adds:
+            options.finish()
+        elif options.left() and (given := options.take()) != b"*":
+            self.has_sequence = not given.endswith(b"-*")
+            self.new_id = parse_id(given if self.has_sequence else given[:-1] + b"0")
         if self.removed_max > 0 and not self.trims():
             raise CommandError("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
         if not (adds or self.trims()):
@@ -102,35 +103,23 @@ class AddOptions:
         """Returns whether MAXLEN or MINID is given."""
         return self.length_max >= 0 or bool(self.id_min)
 
-    def _parse_options(self, arguments: list[bytes], adds: bool) -> int:
-        """Stores the options that follow the key in the `arguments` of XADD if `adds`, and otherwise of XTRIM. Returns
-        the position of the first argument that is not an option.
-        """
-        at = 2
-        while at < len(arguments):
-            word, following = keyword(arguments[at]), len(arguments) - at - 1
-            if word in (b"MAXLEN", b"MINID") and following:
+    def _read_options(self, options: ArgumentReader, adds: bool) -> None:
+        """Reads up to the first argument that is not an option."""
+        while True:
+            if strategy := options.accept_any((b"MAXLEN", b"MINID"), 1):
                 if self.trims():
                     raise CommandError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
-                if following > 1 and arguments[at + 1] in (b"~", b"="):
-                    at += 1
-                    self.approximate = arguments[at] == b"~"
-                if word == b"MINID":
-                    self.id_min = parse_id(arguments[at + 1])
+                self.approximate = options.accept_any((b"~", b"="), 1) == b"~"
+                if strategy == b"MINID":
+                    self.id_min = parse_id(options.take())
                 else:
-                    self.length_max = _parse_amount(arguments[at + 1], "MAXLEN")
-                at += 2
-            elif word == b"LIMIT" and following:
-                self.removed_max = _parse_amount(arguments[at + 1], "LIMIT")
-                at += 2
-            elif not adds:
-                raise CommandError(SYNTAX_ERROR)
-            elif word == b"NOMKSTREAM":
+                    self.length_max = _parse_amount(options.take(), "MAXLEN")
+            elif options.accept(b"LIMIT", 1):
+                self.removed_max = _parse_amount(options.take(), "LIMIT")
+            elif adds and options.accept(b"NOMKSTREAM"):
                 self.creates = False
-                at += 1
             else:
-                break
-        return at
+                return
 
 
 def _parse_amount(argument: bytes, option: str) -> int:
@@ -141,10 +130,11 @@ def _parse_amount(argument: bytes, option: str) -> int:
     return number
 
 
-def check_entry(arguments: list[bytes], limits: LimitsSection) -> None:
+def check_entry(limits: LimitsSection, key: bytes, options: ArgumentReader) -> None:
     """Raises `ValueTooLarge` if the fields and values of an XADD together exceed `limits.value_bytes_max`."""
-    if sum(map(len, arguments)) > limits.value_bytes_max:
-        size = sum(map(len, arguments[AddOptions(arguments, adds=True).fields_at :]))
+    if sum(map(len, options.arguments)) > limits.value_bytes_max:
+        AddOptions(options, adds=True)
+        size = sum(map(len, options.rest()))
         if size > limits.value_bytes_max:
             raise ValueTooLarge(
                 f"the fields and values of the stream entry have {size} bytes together; limits.value_bytes_max allows "
@@ -155,49 +145,38 @@ def check_entry(arguments: list[bytes], limits: LimitsSection) -> None:
 class ReadOptions:
     """The options of XREAD."""
 
-    def __init__(self, arguments: list[bytes]) -> None:
+    def __init__(self, options: ArgumentReader) -> None:
         """Parses the arguments of XREAD, except for its ids. Raises: `CommandError`."""
         self.count = 0
         """The most entries to return of each stream, or 0 for all."""
         self.block_ms = -1
         """The value of BLOCK, in which 0 means for ever, or -1 without that option."""
-        at = 1
-        while (word := keyword(arguments[at]) if at + 1 < len(arguments) else b"") != b"STREAMS":
-            if word == b"COUNT":
-                self.count = max(0, parse_integer(arguments[at + 1]))
-            elif word == b"BLOCK":
-                self.block_ms = parse_integer(arguments[at + 1], "ERR timeout is not an integer or out of range")
-                if self.block_ms < 0:
-                    raise CommandError("ERR timeout is negative")
-            elif (word == b"GROUP" and at + 2 < len(arguments)) or _is_noack(arguments, at):
-                name = keyword(arguments[at]).decode()
+        while not options.accept(b"STREAMS", 1):
+            if options.accept(b"COUNT"):
+                self.count = max(0, options.integer())
+            elif options.accept(b"BLOCK"):
+                self.block_ms = parse_timeout_ms(options.take())
+            elif name := (options.accept_any((b"GROUP",), 2) or options.accept_any((b"NOACK",))).decode():
                 raise CommandError(f"ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.")
             else:
                 raise CommandError(SYNTAX_ERROR)
-            at += 2
-        streams, odd = divmod(len(arguments) - at - 1, 2)
+        streams, odd = divmod(options.left(), 2)
         if odd:
             raise CommandError(
                 "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
             )
-        self.keys = arguments[at + 1 : at + 1 + streams]
-        self.ids_at = at + 1 + streams
-        """The position of the first key's id among the arguments."""
+        self.keys = options.take_many(streams)
+        self.ids = options.rest()
 
 
-def _is_noack(arguments: list[bytes], at: int) -> bool:
-    """Returns whether there is an argument at position `at`, and it is the option NOACK."""
-    return at < len(arguments) and keyword(arguments[at]) == b"NOACK"
-
-
-def keys_of_xread(arguments: list[bytes]) -> list[bytes]:
+def keys_of_xread(options: ArgumentReader) -> list[bytes]:
     """Returns the keys of an XREAD, or an empty list if its options are invalid. As in Redis, the command then fails
     only when it runs.
 
     Raises: `InvalidRequest` if it has more than `READ_STREAMS_MAX` keys.
     """
     try:
-        keys = ReadOptions(arguments).keys
+        keys = ReadOptions(options).keys
     except CommandError:
         return []
     if len(keys) > READ_STREAMS_MAX:

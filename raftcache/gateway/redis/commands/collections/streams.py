@@ -19,27 +19,19 @@ from raftcache.gateway.redis.commands.collections.stream_arguments import (
     shifted_id,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    NO_KEYS,
-    ONE_KEY,
-    Needs,
-    RedisCommand,
-    SteppedReply,
-    Steps,
-    Wait,
-    in_steps,
-    parse_integer,
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, Steps, Wait
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import (
+    KEY,
+    OPTIONS,
+    STRING,
+    STRINGS,
+    ArgumentReader,
+    fixed,
+    one,
     wrong_arity,
 )
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import (
-    NULL_ARRAY,
-    SYNTAX_ERROR,
-    CommandError,
-    EncodedReply,
-    keyword,
-    text,
-)
+from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, EncodedReply
 from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, StreamEntry, format_id
 from raftcache.statemachine.model.results import ValueType
 
@@ -71,12 +63,12 @@ def _existing_stream(view: SlotView, key: bytes) -> EntryStream:
     return _stream_to_write(view, key)
 
 
-def _xadd(view: SlotView, arguments: list[bytes]) -> object:
+def _xadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
     """Runs XADD, which appends an entry and then may trim the stream. Returns the entry's id, or nil if the key is
     absent and NOMKSTREAM is given.
     """
-    key, options = arguments[1], AddOptions(arguments, adds=True)
-    fields = arguments[options.fields_at :]
+    options = AddOptions(reader, adds=True)
+    fields = reader.rest()
     if not fields or len(fields) % 2:
         raise wrong_arity("xadd")
     if options.has_sequence and options.new_id == ZERO_ID:
@@ -88,7 +80,7 @@ def _xadd(view: SlotView, arguments: list[bytes]) -> object:
     stream.append(entry_id, fields)
     view.save(key, stream.collection, b"xadd")
     count = _trimmed_count(stream, options)
-    return SteppedReply(_trim(view, key, stream, count, format_id(entry_id))) if count else format_id(entry_id)
+    return _trim(view, key, stream, count, format_id(entry_id)) if count else format_id(entry_id)
 
 
 def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
@@ -130,59 +122,58 @@ def _trim(view: SlotView, key: bytes, stream: EntryStream, count: int, reply: ob
     return reply
 
 
-def _xtrim(view: SlotView, arguments: list[bytes]) -> object:
+def _xtrim(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
     """Runs XTRIM, which removes the oldest entries. Returns their number."""
-    options, stream = AddOptions(arguments, adds=False), _stream_to_write(view, arguments[1])
+    options, stream = AddOptions(reader, adds=False), _stream_to_write(view, key)
     count = _trimmed_count(stream, options)
-    return SteppedReply(_trim(view, arguments[1], stream, count, count)) if count else 0
+    return _trim(view, key, stream, count, count) if count else 0
 
 
-def _xdel(view: SlotView, arguments: list[bytes]) -> Steps:
+def _xdel(view: SlotView, key: bytes, given_ids: list[bytes]) -> Steps:
     """Runs XDEL, which removes entries by their ids. Returns the number of entries that it has removed."""
-    if view.get(arguments[1]) is None:
+    if view.get(key) is None:
         return 0
-    stream = _stream_to_write(view, arguments[1])
+    stream = _stream_to_write(view, key)
     before = stream.length()
     ids: list[bytes] = []
-    for at in range(2, len(arguments)):
-        ids.append(parse_id(arguments[at]))
-        if not at % (8 * ELEMENTS_PER_STEP):
+    for given in given_ids:
+        ids.append(parse_id(given))
+        if not len(ids) % (8 * ELEMENTS_PER_STEP):
             yield
     for done, entry_id in enumerate(ids, 1):
         stream.remove(entry_id)
         if not done % ELEMENTS_PER_STEP:
             yield
     if stream.length() < before:
-        view.save(arguments[1], stream.collection, b"xdel")
+        view.save(key, stream.collection, b"xdel")
     return before - stream.length()
 
 
-def _xsetid(view: SlotView, arguments: list[bytes]) -> object:
+def _xsetid(view: SlotView, key: bytes, last_id: bytes, options: ArgumentReader) -> object:
     """Runs XSETID, which sets a stream's last id, and optionally the two other numbers that XINFO STREAM shows."""
-    last_id, added, deleted_id = parse_id(arguments[2]), -1, ZERO_ID
-    for at in range(3, len(arguments), 2):
-        word = keyword(arguments[at]) if at + 1 < len(arguments) else b""
-        if word == b"ENTRIESADDED":
-            if (added := parse_integer(arguments[at + 1])) < 0:
+    added, deleted_id = -1, ZERO_ID
+    while options.left():
+        if options.accept(b"ENTRIESADDED"):
+            if (added := options.integer()) < 0:
                 raise CommandError("ERR entries_added must be positive")
-        elif word != b"MAXDELETEDID":
+        elif not options.accept(b"MAXDELETEDID"):
             raise CommandError(SYNTAX_ERROR)
-        elif (deleted_id := parse_id(arguments[at + 1])) > last_id:
+        elif (deleted_id := parse_id(options.take())) > last_id:
             raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
-    stream = _existing_stream(view, arguments[1])
+    stream = _existing_stream(view, key)
     if stream.count_up_to(last_id) < stream.length():
         raise CommandError("ERR The ID specified in XSETID is smaller than the target stream top item")
     if 0 <= added < stream.length():
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     deleted_id = stream.max_deleted_id if deleted_id == ZERO_ID else deleted_id
     stream.set_state(last_id, deleted_id, stream.entries_added if added < 0 else added)
-    view.save(arguments[1], stream.collection, b"xsetid")
+    view.save(key, stream.collection, b"xsetid")
     return "OK"
 
 
-def _xlen(view: SlotView, arguments: list[bytes]) -> object:
+def _xlen(view: SlotView, key: bytes) -> object:
     """Runs XLEN. Returns the number of entries, which is 0 for an absent key."""
-    return _stream_to_read(view, arguments[1]).length()
+    return _stream_to_read(view, key).length()
 
 
 def _shown(entry: StreamEntry) -> list[object]:
@@ -203,17 +194,15 @@ def _entries(
     return reply.finish()
 
 
-def _xrange(view: SlotView, arguments: list[bytes]) -> Steps:
+def _xrange(view: SlotView, key: bytes, start: bytes, end: bytes, options: ArgumentReader, reverse: bool) -> Steps:
     """Runs XRANGE or XREVRANGE, which return the entries between two ids, from the oldest or from the newest."""
-    reverse = len(arguments[0]) == len(b"XREVRANGE")
-    first, last = parse_interval(arguments[3], arguments[2]) if reverse else parse_interval(arguments[2], arguments[3])
+    first, last = parse_interval(end, start) if reverse else parse_interval(start, end)
     count = -1
-    for at in range(4, len(arguments), 2):
-        if keyword(arguments[at]) != b"COUNT" or at + 1 == len(arguments):
-            raise CommandError(SYNTAX_ERROR)
-        count = max(0, parse_integer(arguments[at + 1]))
-    stream = _stream_to_read(view, arguments[1])
-    if not count and view.get(arguments[1]) is not None:
+    while options.accept(b"COUNT"):
+        count = max(0, options.integer())
+    options.finish()
+    stream = _stream_to_read(view, key)
+    if not count and view.get(key) is not None:
         return NULL_ARRAY
     lo, hi = stream.count_below(first), stream.count_up_to(last)
     if 0 <= count < hi - lo:
@@ -221,33 +210,34 @@ def _xrange(view: SlotView, arguments: list[bytes]) -> Steps:
     return (yield from _entries(view, stream, lo, hi, reverse=reverse))
 
 
-def _with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
-    """Returns the arguments of an XREAD with each id `$` replaced by the last id that its stream has now, or by 0-0 if
+def _with_last_ids(view: SlotView, options: ReadOptions) -> list[bytes]:
+    """Returns the ids of an XREAD with each `$` replaced by the last id that its stream has now, or by 0-0 if
     the key is absent. An XREAD that waits must be repeated with these, or it would never find an entry.
 
-    Raises: `CommandError` if an argument is invalid, or a key holds no stream.
+    Raises: `CommandError` if an id is invalid, or a key holds no stream.
     """
-    options, resolved = ReadOptions(arguments), arguments.copy()
-    for at, key in enumerate(options.keys, options.ids_at):
+    resolved = options.ids.copy()
+    for at, key in enumerate(options.keys):
         stream = _stream_to_write(view, key)
-        if arguments[at] == b"$":
+        if resolved[at] == b"$":
             resolved[at] = format_id(stream.last_id)
-        elif arguments[at] == b">":
+        elif resolved[at] == b">":
             raise CommandError(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
             )
         else:
-            parse_id(arguments[at])
+            parse_id(resolved[at])
     return resolved
 
 
-def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
+def _xread(view: SlotView, reader: ArgumentReader) -> Steps:
     """Runs XREAD once, without waiting even if BLOCK is given. Returns each stream that has entries above the given id
     with these entries, or nil if none has any.
     """
-    options, resolved = ReadOptions(arguments), _with_last_ids(view, arguments)
+    options = ReadOptions(reader)
+    resolved = _with_last_ids(view, options)
     reply = ReplyBuilder(view, MAP if view.protocol == 3 else ARRAY)
-    for at, key in enumerate(options.keys, options.ids_at):
+    for at, key in enumerate(options.keys):
         stream = _stream_to_read(view, key)
         lo, hi = stream.count_up_to(parse_id(resolved[at])), stream.length()
         if lo < hi:
@@ -255,27 +245,26 @@ def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
             reply.add([key, entries] if view.protocol == 3 else [[key, entries]])
         yield
     if options.block_ms >= 0 and not reply.count:
-        view.wait_for_writes(resolved[options.ids_at :])
+        view.wait_for_writes(resolved)
     return reply.finish() if reply.count else NULL_ARRAY
 
 
-def _xread_waits(arguments: list[bytes]) -> Wait | None:
+def _xread_waits(options: ArgumentReader) -> Wait | None:
     """Returns the timeout of an XREAD and what it waits for, which is a write to any of its streams. Returns None
     without the option BLOCK.
     """
-    block_ms = ReadOptions(arguments).block_ms
+    block_ms = ReadOptions(options).block_ms
     return None if block_ms < 0 else Wait(ValueType.STREAM, block_ms, count=0)
 
 
-def _xinfo_stream(view: SlotView, arguments: list[bytes]) -> Steps:
+def _xinfo_stream(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
     """Runs XINFO STREAM. Returns a map with the stream's length and ids, and its first and last entry. With FULL it has
     the first COUNT entries instead. The sizes of Redis' radix tree are those that blocks of 100 entries would have.
     """
-    stream, words = _existing_stream(view, arguments[2]), [keyword(word) for word in arguments[3:5]]
-    if (len(arguments), words) not in ((3, []), (4, [b"FULL"]), (6, [b"FULL", b"COUNT"])):
-        raise CommandError(
-            f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try XINFO HELP."
-        )
+    stream, full = _existing_stream(view, key), options.accept(b"FULL")
+    count = options.integer() if full and options.left() == 2 and options.accept(b"COUNT") else -1
+    if options.left():
+        raise options.usage_error()
     length = stream.length()
     blocks = (length + BLOCK_ENTRIES_MAX - 1) // BLOCK_ENTRIES_MAX
     info: dict[bytes, object] = {
@@ -287,8 +276,7 @@ def _xinfo_stream(view: SlotView, arguments: list[bytes]) -> Steps:
         b"entries-added": stream.entries_added,
         b"recorded-first-entry-id": format_id(stream.entry_at(0)[0] if length else ZERO_ID),
     }
-    if words:
-        count = parse_integer(arguments[5]) if len(arguments) == 6 else -1
+    if full:
         entries = yield from _entries(view, stream, 0, min(length, 10 if count < 0 else count or length))
         info[b"entries"], info[b"groups"] = entries, []
     else:
@@ -298,30 +286,29 @@ def _xinfo_stream(view: SlotView, arguments: list[bytes]) -> Steps:
     return info
 
 
-def _xinfo_groups(view: SlotView, arguments: list[bytes]) -> object:
+def _xinfo_groups(view: SlotView, key: bytes) -> object:
     """Runs XINFO GROUPS. Returns an empty array for every stream, because there are no consumer groups."""
-    _existing_stream(view, arguments[2])
+    _existing_stream(view, key)
     return []
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("xadd", -5, "write denyoom fast", ONE_KEY, _xadd, check=check_entry, access="w"),
-    RedisCommand("xtrim", -4, "write", ONE_KEY, _xtrim),
-    RedisCommand("xdel", -3, "write fast", ONE_KEY, in_steps(_xdel), bulk=True),
-    RedisCommand("xsetid", -3, "write denyoom fast", ONE_KEY, _xsetid),
-    RedisCommand("xlen", 2, "readonly fast", ONE_KEY, _xlen),
-    RedisCommand("xrange", -4, "readonly", ONE_KEY, in_steps(_xrange)),
-    RedisCommand("xrevrange", -4, "readonly", ONE_KEY, in_steps(_xrange)),
+    RedisCommand("xadd", "write denyoom fast", KEY + OPTIONS.at_least(3), _xadd, check=check_entry, access="w"),
+    RedisCommand("xtrim", "write", KEY + OPTIONS.at_least(2), _xtrim),
+    RedisCommand("xdel", "write fast", KEY + STRINGS, _xdel, bulk=True),
+    RedisCommand("xsetid", "write denyoom fast", KEY + one(parse_id) + OPTIONS, _xsetid),
+    RedisCommand("xlen", "readonly fast", KEY, _xlen),
+    RedisCommand("xrange", "readonly", KEY + STRING + STRING + OPTIONS + fixed(reverse=False), _xrange),
+    RedisCommand("xrevrange", "readonly", KEY + STRING + STRING + OPTIONS + fixed(reverse=True), _xrange),
     RedisCommand(
         "xread",
-        -4,
         "readonly blocking movablekeys",
-        NO_KEYS,
-        in_steps(_xread),
+        OPTIONS.at_least(3),
+        _xread,
         find_keys=keys_of_xread,
         waits=_xread_waits,
         needs=Needs.KEYS,
     ),
-    RedisCommand("xinfo|stream", -3, "readonly", (2, 2, 1), in_steps(_xinfo_stream)),
-    RedisCommand("xinfo|groups", 3, "readonly", (2, 2, 1), _xinfo_groups),
+    RedisCommand("xinfo|stream", "readonly", KEY + OPTIONS, _xinfo_stream),
+    RedisCommand("xinfo|groups", "readonly", KEY, _xinfo_groups),
 ]

@@ -6,13 +6,13 @@ from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import Any, Final
 
-from raftcache.gateway.redis.commands.arguments import parse_cursor
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, parse_negatable
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
-from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
+from raftcache.gateway.redis.execution.command_table import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.tree import Chunk
@@ -49,29 +49,30 @@ ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
 
 
-def remove_named(view: SlotView, arguments: list[bytes], elements: FieldMap | SortedSet, event: bytes) -> Steps:
-    """Runs HDEL, SREM or ZREM on `elements`, the collection under the command's key, which is deleted with its last
+def remove_named(view: SlotView, key: bytes, names: list[bytes], elements: FieldMap | SortedSet, event: bytes) -> Steps:
+    """Runs HDEL, SREM or ZREM on `elements`, the collection under `key`, which is deleted with its last
     element. `event` is the name of the keyspace event. Returns the number of elements that it has removed.
     """
     before = elements.length()
-    for at in range(2, len(arguments)):
-        elements.remove(arguments[at])
+    for at, name in enumerate(names, 1):
+        elements.remove(name)
         if not at % ELEMENTS_PER_STEP:
             yield
     if elements.length() < before:
-        view.save(arguments[1], elements.collection, event)
+        view.save(key, elements.collection, event)
     return before - elements.length()
 
 
-def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, show: ValueFormat | None) -> Steps:
+def scan_fields(
+    view: SlotView, key: bytes, cursor: int, options: ArgumentReader, value_type: ValueType, show: ValueFormat | None
+) -> Steps:
     """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match.
     Unless `show` is None or NOVALUES is given, each field is followed by its value as `show` formats it.
     """
-    cursor = parse_cursor(arguments[2])
-    fields = FieldMap(view.collection(arguments[1], value_type, counted=True))
+    fields = FieldMap(view.collection(key, value_type, counted=True))
     if not fields.length():
         return [b"0", []]
-    count, pattern, no_values = _scan_options(arguments[3:])
+    count, pattern, no_values = _scan_options(options)
     if no_values and value_type is not ValueType.HASH:
         raise CommandError("ERR NOVALUES option can only be used in HSCAN")
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
@@ -132,17 +133,15 @@ def are_integers(members: list[bytes]) -> bool:
     return True
 
 
-def _scan_options(words: list[bytes]) -> tuple[int, GlobPattern | None, bool]:
+def _scan_options(options: ArgumentReader) -> tuple[int, GlobPattern | None, bool]:
     """Parses the options COUNT, MATCH and NOVALUES of HSCAN, SSCAN or ZSCAN. The pattern is None if everything matches."""
-    count, glob, no_values, rest = 10, b"*", False, iter(words)
-    for option in map(keyword, rest):
-        if option == b"NOVALUES":
+    count, glob, no_values = 10, b"*", False
+    while options.left():
+        if options.accept(b"NOVALUES"):
             no_values = True
-        elif option not in (b"COUNT", b"MATCH") or (value := next(rest, None)) is None:
-            raise CommandError(SYNTAX_ERROR)
-        elif option == b"MATCH":
-            glob = value
-        elif (count := parse_integer(value)) < 1:
+        elif options.accept(b"MATCH"):
+            glob = options.take()
+        elif not options.accept(b"COUNT") or (count := options.integer()) < 1:
             raise CommandError(SYNTAX_ERROR)
     return count, None if glob == b"*" else GlobPattern(glob), no_values
 
@@ -154,16 +153,13 @@ def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bo
     return (yield from pattern.matches_in_steps(name))
 
 
-def parse_random_count(argument: bytes, *, with_values: bool = False) -> int:
-    """Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. `with_values` says that each element of the reply
-    will be followed by its value. Raises: `CommandError` if it is no integer or out of range.
-    """
-    count = parse_integer(argument)
-    if count < -INTEGER_MAX:
-        raise CommandError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
+def read_random_count(options: ArgumentReader, flag: bytes) -> tuple[int, bool]:
+    """Returns the count of HRANDFIELD or ZRANDMEMBER, and whether `flag` asks for values. Raises: `CommandError`."""
+    count, with_values = parse_negatable(options.take()), options.accept(flag)
+    options.finish()
     if with_values and abs(count) > INTEGER_MAX // 2:
         raise CommandError("ERR value is out of range")
-    return count
+    return count, with_values
 
 
 def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chunk]:

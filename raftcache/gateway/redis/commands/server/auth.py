@@ -5,17 +5,19 @@ from typing import Final
 
 from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.commands.server.clients import check_names, check_printable
+from raftcache.gateway.redis.commands.server.clients import check_name_length, check_printable
 from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    DeferredReply,
-    Needs,
-    RedisCommand,
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.syntax import (
+    OPTIONS,
+    STRING,
+    ArgumentReader,
+    optional,
     parse_integer,
     wrong_arity,
 )
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, text
+from raftcache.gateway.redis.protocol.replies import CommandError, keyword, text
 
 _HELLO_NOAUTH: Final = (
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> option "
@@ -23,12 +25,10 @@ _HELLO_NOAUTH: Final = (
 )
 
 
-def _auth(client: RedisClient, arguments: list[bytes]) -> object:
+def _auth(client: RedisClient, first: bytes, second: bytes | None) -> object:
     """Runs AUTH with a password or token, and optionally a user name before it. Without one, the user is `default`."""
-    if len(arguments) > 3:
-        raise CommandError(SYNTAX_ERROR)
-    user = arguments[1] if len(arguments) == 3 else DEFAULT_USER.encode()
-    return _sign_in(client, user, arguments[-1], lambda: "OK")
+    user, secret = (DEFAULT_USER.encode(), first) if second is None else (first, second)
+    return _sign_in(client, user, secret, lambda: "OK")
 
 
 def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callable[[], object]) -> DeferredReply:
@@ -45,28 +45,24 @@ def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callab
     return DeferredReply(start)
 
 
-def _hello(client: RedisClient, arguments: list[bytes]) -> object:
+def _hello(client: RedisClient, options: ArgumentReader) -> object:
     """Runs HELLO, which switches the connection to RESP2 or RESP3 and takes the options AUTH and SETNAME. Returns the
     map that describes the server. If it fails, it changes nothing.
     """
     protocol, name = client.protocol, client.name
     credentials: list[bytes] = []
-    if len(arguments) > 1:
-        protocol = parse_integer(arguments[1], "ERR Protocol version is not an integer or out of range")
+    if options.left():
+        protocol = parse_integer(options.take(), "ERR Protocol version is not an integer or out of range")
         if protocol not in (2, 3):
             raise CommandError("NOPROTO unsupported protocol version")
-    at = 2
-    while at < len(arguments):
-        option = keyword(arguments[at])
-        if option == b"AUTH" and at + 2 < len(arguments):
-            credentials = arguments[at + 1 : at + 3]
-            at += 3
-        elif option == b"SETNAME" and at + 1 < len(arguments):
-            name = check_printable(arguments[at + 1], "Client names")
-            at += 2
+    while options.left():
+        if options.accept(b"AUTH", 2):
+            credentials = options.take_many(2)
+        elif options.accept(b"SETNAME", 1):
+            name = check_printable(options.take(), "Client names")
         else:
             # What follows the credentials may be the rest of a password with a space in it.
-            raise CommandError(f"ERR Syntax error in HELLO option '{'AUTH' if credentials else text(arguments[at])}'")
+            raise CommandError(f"ERR Syntax error in HELLO option '{'AUTH' if credentials else text(options.take())}'")
     if credentials:
         return _sign_in(client, credentials[0], credentials[1], lambda: _greet(client, protocol, name))
     if not client.access.signed_in:
@@ -88,15 +84,15 @@ def _greet(client: RedisClient, protocol: int, name: bytes) -> object:
     }
 
 
-def _acl(client: RedisClient, arguments: list[bytes]) -> object:
+def _acl(client: RedisClient, subcommand: bytes, options: ArgumentReader) -> object:
     """Runs ACL WHOAMI, which returns the name of the client's user. Raises: `CommandError`, which names raftcache's own
     commands, for any other subcommand.
     """
-    if keyword(arguments[1]) != b"WHOAMI":
+    if keyword(subcommand) != b"WHOAMI":
         raise CommandError(
             "ERR ACL has only WHOAMI here: manage access with `raftcache auth user`, `raftcache auth role` and `raftcache auth token`"
         )
-    if len(arguments) > 2:
+    if options.left():
         raise wrong_arity("acl|whoami")
     return client.access.user_name().encode()
 
@@ -104,7 +100,9 @@ def _acl(client: RedisClient, arguments: list[bytes]) -> object:
 _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("hello", -1, _FLAGS, check=check_names, serve=_hello, in_multi="between", needs=Needs.NOTHING),
-    RedisCommand("auth", -2, _FLAGS, serve=_auth, in_multi="between", needs=Needs.NOTHING),
-    RedisCommand("acl", -2, "loading stale", serve=_acl, needs=Needs.USER),
+    RedisCommand(
+        "hello", _FLAGS, OPTIONS.checked(check_name_length), serve=_hello, in_multi="between", needs=Needs.NOTHING
+    ),
+    RedisCommand("auth", _FLAGS, STRING + optional(bytes), serve=_auth, in_multi="between", needs=Needs.NOTHING),
+    RedisCommand("acl", "loading stale", STRING + OPTIONS, serve=_acl, needs=Needs.USER),
 ]

@@ -10,10 +10,22 @@ from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.auth.roles import Privilege
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.commands.arguments import parse_at_least
 from raftcache.gateway.redis.commands.server.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand
 from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.execution.syntax import (
+    NO_ARGUMENTS,
+    OPTIONS,
+    STRING,
+    ArgumentReader,
+    one,
+    one_of,
+    optional,
+    parse_integer,
+    parse_keyword,
+)
 from raftcache.gateway.redis.protocol.replies import (
     NULL_ARRAY,
     SYNTAX_ERROR,
@@ -28,27 +40,26 @@ from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.tracking.client import TrackingClient
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))
-_BAD_ID: Final = "ERR client-id should be greater than 0"
 
 
-def _set_name(client: RedisClient, arguments: list[bytes]) -> object:
+def _set_name(client: RedisClient, name: bytes) -> object:
     """Runs CLIENT SETNAME, which sets the name under which CLIENT LIST shows the connection."""
-    client.name = check_printable(arguments[2], "Client names")
+    client.name = check_printable(name, "Client names")
     return "OK"
 
 
-def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
+def _set_info(client: RedisClient, option: bytes, value: bytes) -> object:
     """Runs CLIENT SETINFO, which records the name or the version of the client's library for CLIENT LIST."""
-    attribute = keyword(arguments[2]).lower()
+    attribute = keyword(option).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
-        raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
-    client.lib_info[attribute] = check_printable(arguments[3], text(attribute))
+        raise CommandError(f"ERR Unrecognized option '{text(option)}'")
+    client.lib_info[attribute] = check_printable(value, text(attribute))
     return "OK"
 
 
-def check_names(arguments: list[bytes], limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if a client name or attribute among the arguments is longer than 1,024 bytes."""
-    if len(max(arguments, key=len)) > 1024:
+def check_name_length(name: bytes, limits: LimitsSection) -> None:
+    """Raises `InvalidRequest` if a client name or attribute is longer than 1,024 bytes."""
+    if len(name) > 1024:
         raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
 
 
@@ -62,10 +73,8 @@ def check_printable(name: bytes, what: str) -> bytes:
     return name
 
 
-def _no_evict(client: RedisClient, arguments: list[bytes]) -> object:
+def _no_evict(client: RedisClient, on: bool) -> object:
     """Runs CLIENT NO-EVICT, which is accepted but has no effect, because no client may exhaust a node's memory."""
-    if keyword(arguments[2]) not in (b"ON", b"OFF"):
-        raise CommandError(SYNTAX_ERROR)
     return "OK"
 
 
@@ -115,19 +124,18 @@ def _describe_client(client: ClientState, tracking: TrackingClient | None) -> st
     return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
 
 
-def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
+def _client_list(client: RedisClient, options: ArgumentReader) -> object:
     """Runs CLIENT LIST, which describes the clients of this node, optionally filtered by ID or TYPE. A user without
     the privilege `monitor` sees only its own.
     """
-    clients, words = visible_clients(client), [keyword(word) for word in arguments[2:]]
-    if len(words) > 1 and words[0] == b"ID":
-        wanted = {parse_integer(word, "ERR Invalid client ID") for word in words[1:]}
+    clients = visible_clients(client)
+    if options.accept(b"ID", 1):
+        wanted = {parse_integer(word, "ERR Invalid client ID") for word in options.rest()}
         clients = [each for each in clients if each.id in wanted]
-    elif len(words) == 2 and words[0] == b"TYPE":
-        wanted_type = _parse_type(arguments[3])
+    elif options.left() == 2 and options.accept(b"TYPE"):
+        wanted_type = _parse_type(options.take())
         clients = [each for each in clients if _type_of(each) == wanted_type]
-    elif words:
-        raise CommandError(SYNTAX_ERROR)
+    options.finish()
     return client.env.pacer.deferred_reply(_describe_all(clients, client))
 
 
@@ -177,24 +185,22 @@ class _KillFilter:
         )
 
 
-def _kill(client: RedisClient, arguments: list[bytes]) -> object:
+def _kill(client: RedisClient, options: ArgumentReader) -> object:
     """Runs CLIENT KILL, which closes connections of this node. The deferred reply is their number or, for the old form
     with only an address, OK.
     """
-    if len(arguments) == 3:
-        return client.env.pacer.deferred_reply(_kill_address(client, text(arguments[2])))
-    return client.env.pacer.deferred_reply(_kill_matching(client, _parse_kill_filter(client, arguments[2:])))
+    if options.left() == 1:
+        return client.env.pacer.deferred_reply(_kill_address(client, text(options.take())))
+    return client.env.pacer.deferred_reply(_kill_matching(client, _parse_kill_filter(client, options)))
 
 
-def _parse_kill_filter(client: RedisClient, words: list[bytes]) -> _KillFilter:
+def _parse_kill_filter(client: RedisClient, options: ArgumentReader) -> _KillFilter:
     """Parses the filters of a CLIENT KILL that `client` has sent. Raises: `CommandError` for an invalid one."""
     found = _KillFilter()
-    for at in range(1, len(words), 2):
-        option, value = keyword(words[at - 1]), words[at]
+    while option := options.accept_any((b"ID", b"MAXAGE", b"TYPE", b"ADDR", b"LADDR", b"USER", b"SKIPME")):
+        value = options.take()
         if option == b"ID":
-            found.id = parse_integer(value, _BAD_ID)
-            if found.id < 1:
-                raise CommandError(_BAD_ID)
+            found.id = parse_at_least(value, 1, "ERR client-id should be greater than 0")
         elif option == b"MAXAGE":
             age_s = parse_integer(value, "ERR maxage is not an integer or out of range")
             if age_s < 1:
@@ -212,12 +218,9 @@ def _parse_kill_filter(client: RedisClient, words: list[bytes]) -> _KillFilter:
             is_known = found.user == DEFAULT_USER or found.user in client.env.gateway.authorizer.table.users
             if not is_known and client.access.permissions.has(Privilege.ADMIN):
                 raise CommandError(f"ERR No such user '{found.user}'")
-        elif option == b"SKIPME" and keyword(value) in (b"YES", b"NO"):
-            found.skips_caller = keyword(value) == b"YES"
         else:
-            raise CommandError(SYNTAX_ERROR)
-    if len(words) % 2:
-        raise CommandError(SYNTAX_ERROR)
+            found.skips_caller = parse_keyword(value, {b"YES": True, b"NO": False})
+    options.finish()
     return found
 
 
@@ -257,18 +260,13 @@ def _may_interrupt(client: RedisClient, other: ClientState) -> bool:
     return is_own or access.permissions.has(Privilege.OPERATE)
 
 
-def _unblock(client: RedisClient, arguments: list[bytes]) -> object:
+def _unblock(client: RedisClient, client_id: bytes, reason: bytes | None) -> object:
     """Runs CLIENT UNBLOCK, which ends the blocking command of a client of this node as if by its timeout, or with an
     error. Returns 1, or 0 if there is no such blocked client that `client` may unblock.
     """
-    if len(arguments) > 4:
-        raise CommandError(
-            f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try CLIENT HELP."
-        )
-    reason = keyword(arguments[3]) if len(arguments) == 4 else b"TIMEOUT"
-    if reason not in (b"TIMEOUT", b"ERROR"):
+    if reason not in (None, b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    other = client.services.connected.get(parse_integer(arguments[2]))
+    other = client.services.connected.get(parse_integer(client_id))
     if other is None or other.blocking is None or not other.is_blocked() or not _may_interrupt(client, other):
         return 0
     other.blocking.end(
@@ -277,36 +275,38 @@ def _unblock(client: RedisClient, arguments: list[bytes]) -> object:
     return 1
 
 
-def _reply(client: RedisClient, arguments: list[bytes]) -> object:
+def _reply(client: RedisClient, mode: bytes) -> object:
     """Runs CLIENT REPLY, which switches the connection's replies on or off, or suppresses that of the next command.
     Inside MULTI it is refused, because the reply of EXEC must have an element for each command.
     """
     if client.transaction.open:
         client.transaction.refused = True
         raise CommandError("ERR Command not allowed inside a transaction")
-    if keyword(arguments[2]) not in (b"ON", b"OFF", b"SKIP"):
+    if mode not in (b"ON", b"OFF", b"SKIP"):
         raise CommandError(SYNTAX_ERROR)
-    client.set_reply_mode(keyword(arguments[2]))
+    client.set_reply_mode(mode)
     return "OK"
 
+
+_NAME: Final = STRING.checked(check_name_length)
 
 _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("client|id", 2, _FLAGS, serve=lambda client, _: client.id, needs=Needs.USER),
-    RedisCommand("client|getname", 2, _FLAGS, serve=lambda client, _: client.name or None, needs=Needs.USER),
-    RedisCommand("client|setname", 3, _FLAGS, check=check_names, serve=_set_name, needs=Needs.USER),
-    RedisCommand("client|setinfo", 4, _FLAGS, check=check_names, serve=_set_info, needs=Needs.USER),
-    RedisCommand("client|no-evict", 3, _FLAGS, serve=_no_evict, needs=Needs.USER),
+    RedisCommand("client|id", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.id, needs=Needs.USER),
+    RedisCommand("client|getname", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.name or None, needs=Needs.USER),
+    RedisCommand("client|setname", _FLAGS, _NAME, serve=_set_name, needs=Needs.USER),
+    RedisCommand("client|setinfo", _FLAGS, _NAME + _NAME, serve=_set_info, needs=Needs.USER),
+    RedisCommand("client|no-evict", _FLAGS, one_of({b"ON": True, b"OFF": False}), serve=_no_evict, needs=Needs.USER),
     RedisCommand(
         "client|info",
-        2,
         _FLAGS,
-        serve=lambda client, _: verbatim(_describe_client(client, client.tracking), client.protocol),
+        NO_ARGUMENTS,
+        serve=lambda client: verbatim(_describe_client(client, client.tracking), client.protocol),
         needs=Needs.USER,
     ),
-    RedisCommand("client|list", -2, _FLAGS, serve=_client_list, needs=Needs.USER),
-    RedisCommand("client|kill", -3, _FLAGS, serve=_kill, needs=Needs.USER),
-    RedisCommand("client|unblock", -3, _FLAGS, serve=_unblock, needs=Needs.USER),
-    RedisCommand("client|reply", 3, _FLAGS, serve=_reply, in_multi="now", needs=Needs.USER),
+    RedisCommand("client|list", _FLAGS, OPTIONS, serve=_client_list, needs=Needs.USER),
+    RedisCommand("client|kill", _FLAGS, OPTIONS.at_least(1), serve=_kill, needs=Needs.USER),
+    RedisCommand("client|unblock", _FLAGS, STRING + optional(keyword), serve=_unblock, needs=Needs.USER),
+    RedisCommand("client|reply", _FLAGS, one(keyword), serve=_reply, in_multi="now", needs=Needs.USER),
 ]

@@ -17,8 +17,9 @@ from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
 from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.execution.syntax import STRINGS, parse_integer
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, DATABASES, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
@@ -35,7 +36,7 @@ _UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 1 << 10, "m": 10**6, "mb": 1 <
 Done = Callable[[object], None]
 
 
-def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
+def _config_get(client: RedisClient, globs: list[bytes]) -> object:
     """Runs CONFIG GET. The deferred reply has those settings that match the patterns, out of the few Redis settings
     which clients and tools ask for, such as `maxmemory`.
     """
@@ -54,7 +55,7 @@ def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
         "timeout": "0",
         **client.env.slow_log.settings(),
     }
-    return client.env.pacer.deferred_reply(_matching_settings(settings, arguments[2:]))
+    return client.env.pacer.deferred_reply(_matching_settings(settings, globs))
 
 
 def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
@@ -69,23 +70,23 @@ def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
     return {name.encode(): value.encode() for name, value in settings.items() if name in found}
 
 
-def _check_config_set(arguments: list[bytes], limits: LimitsSection) -> None:
+def _check_config_set(limits: LimitsSection, pairs: list[bytes]) -> None:
     """Checks that a CONFIG SET names only settings that it may change. Raises: `CommandError` for a name without a
     value; `InvalidRequest` for any other setting.
     """
-    if len(arguments) % 2:
+    if len(pairs) % 2:
         raise CommandError(SYNTAX_ERROR)
-    if any(text(name).lower() not in _CHANGEABLE for name in arguments[2::2]):
+    if any(text(name).lower() not in _CHANGEABLE for name in pairs[::2]):
         raise refusal(f"ERR CONFIG SET changes only {', '.join(_CHANGEABLE)}; see `raftcache config` for the rest")
 
 
-def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
+def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
     """Runs CONFIG SET. The deferred reply is OK once the shards and the running nodes have the new values.
 
     Raises: `CommandError` if a value is invalid, or a setting is named twice.
     """
     values: dict[str, str] = {}
-    for name, value in zip(arguments[2::2], arguments[3::2], strict=True):
+    for name, value in zip(pairs[::2], pairs[1::2], strict=True):
         if text(name).lower() in values:
             raise _invalid(text(name), "duplicate parameter")
         values[text(name).lower()] = text(value)
@@ -163,6 +164,13 @@ def _invalid(name: str, reason: str) -> CommandError:
 _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("config|get", -3, _FLAGS, serve=_config_get, needs=Needs.USER),
-    RedisCommand("config|set", -4, f"admin {_FLAGS}", check=_check_config_set, serve=_config_set, needs=Needs.SETTINGS),
+    RedisCommand("config|get", _FLAGS, STRINGS, serve=_config_get, needs=Needs.USER),
+    RedisCommand(
+        "config|set",
+        f"admin {_FLAGS}",
+        STRINGS.at_least(2),
+        check=_check_config_set,
+        serve=_config_set,
+        needs=Needs.SETTINGS,
+    ),
 ]

@@ -20,6 +20,7 @@ from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fanout
 from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.syntax import STRINGS
 from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import namespace_of_database
@@ -86,11 +87,11 @@ class InfoCommand:
 
     def command(self) -> RedisCommand[RedisClient]:
         """Returns the definition of INFO for the table of Redis commands."""
-        return RedisCommand("info", -1, "loading stale", serve=self._serve, needs=Needs.USER)
+        return RedisCommand("info", "loading stale", STRINGS.at_least(0), serve=self._serve, needs=Needs.USER)
 
-    def _serve(self, client: RedisClient, arguments: list[bytes]) -> object:
+    def _serve(self, client: RedisClient, sections: list[bytes]) -> object:
         """Returns the reply to INFO. It is deferred if a requested section needs key counts from the shards."""
-        named = {text(argument).lower() for argument in arguments[1:]} or {"default"}
+        named = {text(section).lower() for section in sections} or {"default"}
         wanted = named | set(_DEFAULT_SECTIONS) if named & {"default", "all", "everything"} else set(named)
         if named & {"all", "everything"}:
             wanted.add("commandstats")

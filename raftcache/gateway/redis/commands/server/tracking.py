@@ -4,7 +4,8 @@ from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, ArgumentReader, one
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, encode, keyword, text
 from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirect
 
@@ -18,13 +19,13 @@ _SWITCH_MODE: Final = (
 )
 
 
-def _tracking(client: RedisClient, arguments: list[bytes]) -> object:
+def _tracking(client: RedisClient, switch: bytes, reader: ArgumentReader) -> object:
     """Runs CLIENT TRACKING, which switches invalidation messages on or off, or changes their options."""
-    options = _parse_options(client, arguments[3:])
-    if keyword(arguments[2]) == b"OFF":
+    options = _parse_options(client, reader)
+    if switch == b"OFF":
         client.stop_tracking()
         return "OK"
-    if keyword(arguments[2]) != b"ON":
+    if switch != b"ON":
         raise CommandError(SYNTAX_ERROR)
     old = None if client.tracking is None else client.tracking.options
     _check_mode(options, old=old)
@@ -34,22 +35,22 @@ def _tracking(client: RedisClient, arguments: list[bytes]) -> object:
     return DeferredReply(partial(client.tracker.confirm, client.tracking))
 
 
-def _parse_options(client: RedisClient, words: list[bytes]) -> TrackingOptions:
+def _parse_options(client: RedisClient, options: ArgumentReader) -> TrackingOptions:
     """Parses the options of a CLIENT TRACKING that `client` has sent. Raises: `CommandError` for an invalid one."""
     flags: set[bytes] = set()
     prefixes: list[bytes] = []
-    redirect, rest = 0, iter(words)
-    for option in map(keyword, rest):
-        if option in (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP"):
-            flags.add(option)
-        elif option not in (b"PREFIX", b"REDIRECT") or (value := next(rest, None)) is None:
+    redirect = 0
+    while options.left():
+        if flag := options.accept_any((b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP")):
+            flags.add(flag)
+        elif options.accept(b"PREFIX"):
+            prefixes.append(options.take())
+        elif not options.accept(b"REDIRECT", 1):
             raise CommandError(SYNTAX_ERROR)
-        elif option == b"PREFIX":
-            prefixes.append(value)
         elif redirect:
             raise CommandError("ERR A client can only redirect to a single other client")
         else:
-            redirect = parse_integer(value)
+            redirect = options.integer()
             receiver = client.services.connected.get(redirect)
             if receiver is None or not may_redirect(client, receiver=receiver):
                 raise CommandError("ERR The client ID you want redirect to does not exist")
@@ -106,9 +107,9 @@ def _overlapping(prefixes: tuple[bytes, ...]) -> set[bytes]:
     return found
 
 
-def _caching(client: RedisClient, arguments: list[bytes]) -> object:
+def _caching(client: RedisClient, answer: bytes) -> object:
     """Runs CLIENT CACHING, which makes the next command or transaction an exception to OPTIN or OPTOUT."""
-    tracking, answer = client.tracking, keyword(arguments[2])
+    tracking = client.tracking
     if tracking is None:
         raise CommandError(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
@@ -122,12 +123,12 @@ def _caching(client: RedisClient, arguments: list[bytes]) -> object:
     return "OK"
 
 
-def _get_redirect(client: RedisClient, arguments: list[bytes]) -> object:
+def _get_redirect(client: RedisClient) -> object:
     """Runs CLIENT GETREDIR. Returns the id of the client that gets the invalidations, 0 for none, or -1 without tracking."""
     return -1 if client.tracking is None else client.tracking.options.redirect
 
 
-def _tracking_info(client: RedisClient, arguments: list[bytes]) -> object:
+def _tracking_info(client: RedisClient) -> object:
     """Runs CLIENT TRACKINGINFO, which returns the flags, the redirection and the prefixes of the client's tracking."""
     tracking, flags = client.tracking, {b"off": True}
     if tracking is not None:
@@ -145,7 +146,7 @@ def _tracking_info(client: RedisClient, arguments: list[bytes]) -> object:
     listed = encode([name for name, is_set in flags.items() if is_set], client.protocol)
     return {
         b"flags": EncodedReply(b"~" + listed[1:] if client.protocol == 3 else listed),
-        b"redirect": _get_redirect(client, arguments),
+        b"redirect": _get_redirect(client),
         b"prefixes": [] if tracking is None else list(tracking.options.prefixes),
     }
 
@@ -153,8 +154,10 @@ def _tracking_info(client: RedisClient, arguments: list[bytes]) -> object:
 _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("client|tracking", -3, _FLAGS, serve=_tracking, in_multi="between", needs=Needs.USER),
-    RedisCommand("client|caching", 3, _FLAGS, serve=_caching, in_multi="between", needs=Needs.USER),
-    RedisCommand("client|getredir", 2, _FLAGS, serve=_get_redirect, needs=Needs.USER),
-    RedisCommand("client|trackinginfo", 2, _FLAGS, serve=_tracking_info, needs=Needs.USER),
+    RedisCommand(
+        "client|tracking", _FLAGS, one(keyword) + OPTIONS, serve=_tracking, in_multi="between", needs=Needs.USER
+    ),
+    RedisCommand("client|caching", _FLAGS, one(keyword), serve=_caching, in_multi="between", needs=Needs.USER),
+    RedisCommand("client|getredir", _FLAGS, NO_ARGUMENTS, serve=_get_redirect, needs=Needs.USER),
+    RedisCommand("client|trackinginfo", _FLAGS, NO_ARGUMENTS, serve=_tracking_info, needs=Needs.USER),
 ]

@@ -9,25 +9,20 @@ import heapq
 import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
+from enum import Enum
 from itertools import islice
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, counted_keys, parse_at_least
+from raftcache.gateway.redis.commands.arguments import parse_at_least
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    NO_KEYS,
-    ONE_KEY,
-    Needs,
-    RedisCommand,
-    Steps,
-    in_steps,
-    parse_integer,
-)
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, ArgumentReader, counted_keys, fixed, parse_keyword
+from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import ScoredChunk, decode_score
 from raftcache.statemachine.model.results import ValueType
@@ -71,6 +66,14 @@ _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
 }
 
 
+class _SetOperator(Enum):
+    """How a command combines its inputs."""
+
+    UNION = "union"
+    INTER = "inter"
+    DIFF = "diff"
+
+
 @dataclass(slots=True)
 class _WeightedSet:
     """A sorted set or a plain set whose members a command combines, and the factor for its scores."""
@@ -88,10 +91,11 @@ class _WeightedSet:
 class _SortedSetCombination:
     """One run of ZUNION, ZINTER, ZDIFF or a variant: its inputs, its options, and the memory that it holds."""
 
-    def __init__(self, view: SlotView, name: bytes) -> None:
-        """Creates an empty run of the Redis command `name`, such as `b"ZUNION"`. `parse` then adds its inputs."""
+    def __init__(self, view: SlotView, name: str, operator: _SetOperator) -> None:
+        """Creates an empty run of the command `name`. `parse` then adds its inputs."""
         self._view = view
         self._name = name
+        self._operator = operator
         self._inputs: list[_WeightedSet] = []
         self._aggregate = _AGGREGATES[b"SUM"]
         self._held_bytes = 0
@@ -99,15 +103,11 @@ class _SortedSetCombination:
         self.limit = 0
         """The count at which ZINTERCARD stops, or 0 if it has none."""
 
-    def parse(self, words: list[bytes]) -> Iterator[None]:
-        """Opens the inputs and reads the options. `words` begin with the number of keys. Raises: `CommandError`."""
-        view, count = self._view, parse_integer(words[0])
-        if count < 1:
-            raise CommandError(f"ERR at least 1 input key is needed for '{self._name.decode().lower()}' command")
-        if count >= len(words):
-            raise CommandError(SYNTAX_ERROR)
+    def parse(self, keys: list[bytes], options: ArgumentReader, allowed: tuple[bytes, ...]) -> Iterator[None]:
+        """Opens the inputs, and reads the options, which must be among the `allowed` ones. Raises: `CommandError`."""
+        view = self._view
         opened: dict[bytes, FieldMap] = {}
-        for at, key in enumerate(words[1 : count + 1], 1):
+        for at, key in enumerate(keys, 1):
             if key not in opened:
                 item = view.look_up(key)
                 is_plain = item is not None and item.value_type is ValueType.SET
@@ -115,46 +115,42 @@ class _SortedSetCombination:
             self._inputs.append(_WeightedSet(opened[key]))
             if not at % ELEMENTS_PER_STEP:
                 yield
-        yield from self._parse_options(words[count + 1 :])
-        if not self._name.startswith(b"ZDIFF"):
+        yield from self._parse_options(options, allowed)
+        if self._operator is not _SetOperator.DIFF:
             # Redis adds the scores in this order too, which decides how sums are rounded.
             self._inputs.sort(key=lambda each: each.members.length())
 
-    def _parse_options(self, words: list[bytes]) -> Iterator[None]:
+    def _parse_options(self, options: ArgumentReader, allowed: tuple[bytes, ...]) -> Iterator[None]:
         """Reads the options behind the keys. Raises: `CommandError` for one that this command does not have."""
-        counts = self._name == b"ZINTERCARD"
-        weighs = not counts and not self._name.startswith(b"ZDIFF")
-        at = 0
-        while at < len(words):
-            word, left = keyword(words[at]), len(words) - at - 1
-            if word == b"WEIGHTS" and weighs and left >= len(self._inputs):
-                for each in self._inputs:
-                    at += 1
-                    each.weight = parse_score(words[at], "ERR weight value is not a float")
+        weighs = self._operator is not _SetOperator.DIFF
+        while options.peek() in allowed:
+            if weighs and options.accept(b"WEIGHTS", len(self._inputs)):
+                for at, each in enumerate(self._inputs, 1):
+                    each.weight = parse_score(options.take(), "ERR weight value is not a float")
                     if not at % ELEMENTS_PER_STEP:
                         yield
-            elif word == b"AGGREGATE" and weighs and left and keyword(words[at + 1]) in _AGGREGATES:
-                at += 1
-                self._aggregate = _AGGREGATES[keyword(words[at])]
-            elif word == b"LIMIT" and counts and left:
-                at += 1
-                self.limit = parse_at_least(words[at], 0, "ERR LIMIT can't be negative")
-            elif word == b"WITHSCORES" and not counts and not self._name.endswith(b"STORE"):
+            elif weighs and options.accept(b"AGGREGATE"):
+                self._aggregate = parse_keyword(options.take(), _AGGREGATES)
+            elif options.accept(b"LIMIT"):
+                self.limit = parse_at_least(options.take(), 0, "ERR LIMIT can't be negative")
+            elif options.accept(b"WITHSCORES"):
                 self.with_scores = True
             else:
-                raise CommandError(SYNTAX_ERROR)
-            at += 1
+                break
+            if options.left() > 64:
+                yield
+        options.finish()
 
     def result(self) -> Generator[None, None, Scores]:
         """Returns the union, intersection or difference of the inputs. Its memory is counted until `release`."""
         scores: Scores = {}
-        for each in self._inputs if self._name.startswith(b"ZUNION") else self._inputs[:1]:
+        for each in self._inputs if self._operator is _SetOperator.UNION else self._inputs[:1]:
             if length := each.members.length():
                 self._count_work(READ_COST_BYTES * length)
                 for names, values in each.members.chunks():
                     self._add(scores, each, names, values)
                     yield
-        return scores if self._name.startswith(b"ZUNION") else (yield from self._filter(scores))
+        return scores if self._operator is _SetOperator.UNION else (yield from self._filter(scores))
 
     def count_up_to_limit(self) -> Generator[None, None, int]:
         """Returns the size of the intersection, but at most `limit`. It stops reading once it has found that many."""
@@ -196,7 +192,7 @@ class _SortedSetCombination:
         """Returns the intersection or difference of `scores`, which are members of the first input, and the other
         inputs.
         """
-        subtracts = self._name.startswith(b"ZDIFF")
+        subtracts = self._operator is _SetOperator.DIFF
         for other in self._inputs[1:]:
             if not scores or not other.members.length():
                 continue
@@ -232,36 +228,38 @@ class _SortedSetCombination:
             self._view.meter.count_scan(size)
         except BatchTooLarge:
             raise BatchTooLarge(
-                f"{self._name.decode()} would read too many members for one command, script or transaction: combine fewer "
+                f"{self._name.upper()} would read too many members for one command, script or transaction: combine fewer "
                 "or smaller sets. Nothing was changed"
             ) from None
 
 
-def _combine(view: SlotView, arguments: list[bytes]) -> Steps:
+def _combine(view: SlotView, keys: list[bytes], options: ArgumentReader, operator: _SetOperator) -> Steps:
     """Runs ZUNION, ZINTER or ZDIFF. Returns the members of the result in order."""
-    combination = _SortedSetCombination(view, keyword(arguments[0]))
-    yield from combination.parse(arguments[1:])
+    combination = _SortedSetCombination(view, options.name, operator)
+    yield from combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE", b"WITHSCORES"))
     chunks = yield from _in_order((yield from combination.result()))
     reply = yield from reply_of_members(view, chunks, with_scores=combination.with_scores)
     combination.release()
     return reply
 
 
-def _combine_and_store(view: SlotView, arguments: list[bytes]) -> Steps:
+def _combine_and_store(
+    view: SlotView, destination: bytes, keys: list[bytes], options: ArgumentReader, operator: _SetOperator
+) -> Steps:
     """Runs ZUNIONSTORE, ZINTERSTORE or ZDIFFSTORE, which replace their first key by the result. Returns its size."""
-    combination = _SortedSetCombination(view, keyword(arguments[0]))
-    yield from combination.parse(arguments[2:])
+    combination = _SortedSetCombination(view, options.name, operator)
+    yield from combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE"))
     # Adding the members in order fills the pages of the second tree completely.
     chunks = yield from _in_order((yield from combination.result()))
-    count = yield from store_members(view, arguments[1], chunks, arguments[0].lower())
+    count = yield from store_members(view, destination, chunks, options.name.encode())
     combination.release()
     return count
 
 
-def _zintercard(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> Steps:
     """Runs ZINTERCARD. Returns the size of the intersection, but at most its LIMIT."""
-    combination = _SortedSetCombination(view, b"ZINTERCARD")
-    yield from combination.parse(arguments[1:])
+    combination = _SortedSetCombination(view, options.name, _SetOperator.INTER)
+    yield from combination.parse(keys, options, (b"LIMIT",))
     if combination.limit:
         return (yield from combination.count_up_to_limit())
     count = len((yield from combination.result()))
@@ -287,27 +285,28 @@ def _chunks_of(pairs: Iterator[tuple[float, bytes]]) -> Iterator[ScoredChunk]:
         yield [name for _, name in chunk], [score for score, _ in chunk]
 
 
-def _keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of a command such as ZUNION or ZUNIONSTORE: its destination if it has one, and then its inputs.
-    If the argument `numkeys` is invalid, the inputs are left out, and the command fails when it runs.
-    """
-    at = 2 if keyword(arguments[0]).endswith(b"STORE") else 1
-    return arguments[1:at] + counted_keys(arguments, at)
+def _read_inputs(reader: ArgumentReader) -> list[bytes]:
+    """Reads `numkeys` and so many keys. Raises: `CommandError`."""
+    count = reader.integer()
+    if count < 1:
+        raise CommandError(f"ERR at least 1 input key is needed for '{reader.name}' command")
+    return reader.take_many(count)
 
 
-def _reading(name: str, run: Callable[[SlotView, list[bytes]], Steps]) -> RedisCommand[RedisClient]:
-    """Returns the definition of a command that combines sets and only reads."""
-    return RedisCommand(name, -3, "readonly movablekeys", NO_KEYS, in_steps(run), find_keys=_keys, needs=Needs.KEYS)
+_INPUTS: Final = counted_keys(_read_inputs)
+_UNION: Final = fixed(operator=_SetOperator.UNION)
+_INTER: Final = fixed(operator=_SetOperator.INTER)
+_DIFF: Final = fixed(operator=_SetOperator.DIFF)
 
-
-def _storing(name: str) -> RedisCommand[RedisClient]:
-    """Returns the definition of a command that combines sets and stores the result."""
-    flags = "write denyoom movablekeys"
-    return RedisCommand(name, -4, flags, ONE_KEY, in_steps(_combine_and_store), find_keys=_keys, access="w r")
-
+_READS: Final = "readonly movablekeys"
+_STORES: Final = "write denyoom movablekeys"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    *(_reading(name, _combine) for name in ("zunion", "zinter", "zdiff")),
-    *(_storing(name) for name in ("zunionstore", "zinterstore", "zdiffstore")),
-    _reading("zintercard", _zintercard),
+    RedisCommand("zunion", _READS, _INPUTS + OPTIONS + _UNION, _combine),
+    RedisCommand("zinter", _READS, _INPUTS + OPTIONS + _INTER, _combine),
+    RedisCommand("zdiff", _READS, _INPUTS + OPTIONS + _DIFF, _combine),
+    RedisCommand("zunionstore", _STORES, KEY + _INPUTS + OPTIONS + _UNION, _combine_and_store, access="w r"),
+    RedisCommand("zinterstore", _STORES, KEY + _INPUTS + OPTIONS + _INTER, _combine_and_store, access="w r"),
+    RedisCommand("zdiffstore", _STORES, KEY + _INPUTS + OPTIONS + _DIFF, _combine_and_store, access="w r"),
+    RedisCommand("zintercard", _READS, _INPUTS + OPTIONS, _zintercard),
 ]

@@ -5,28 +5,34 @@ and ZSCAN.
 import math
 from typing import Final
 
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, check_elements
+from raftcache.gateway.redis.commands.arguments import CURSOR
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.commands.collections.unordered import (
-    parse_random_count,
     random_chunks,
+    read_random_count,
     remove_named,
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    ONE_KEY,
-    RedisCommand,
-    SteppedReply,
-    Steps,
-    in_steps,
-    wrong_arity,
-)
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import (
+    KEY,
+    OPTIONS,
+    STRING,
+    STRINGS,
+    VALUE,
+    ArgumentReader,
+    fixed,
+    optional,
+    parse_keyword,
+)
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, format_double, keyword
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet, decode_score
+from raftcache.statemachine.model.limits import check_value
 from raftcache.statemachine.model.results import ValueType
 
 _ADD_OPTIONS: Final = frozenset([b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"])
@@ -42,63 +48,64 @@ def sorted_set_to_write(view: SlotView, key: bytes) -> SortedSet:
     return SortedSet(view.collection(key, ValueType.ZSET))
 
 
-def _zadd(view: SlotView, arguments: list[bytes]) -> object:
+def _zadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
     """Runs ZADD, which adds members or changes their scores. The most common form, with one member and no option, needs
     no generator.
     """
-    if len(arguments) > 4 or arguments[2][:1].isalpha():
-        return SteppedReply(_add(view, arguments, set()))
-    score = parse_score(arguments[2])
-    members = sorted_set_to_write(view, arguments[1])
+    options = _read_add_options(reader)
+    if options or reader.left() > 2:
+        return _add(view, key, reader.rest(), options)
+    score, member = parse_score(reader.take()), reader.take()
+    members = sorted_set_to_write(view, key)
     before = members.length()
-    if members.put(arguments[3], score):
-        view.save(arguments[1], members.collection, b"zadd")
+    if members.put(member, score):
+        view.save(key, members.collection, b"zadd")
     return members.length() - before
 
 
-def _zincrby(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zincrby(view: SlotView, key: bytes, delta: bytes, member: bytes) -> Steps:
     """Runs ZINCRBY, which adds to a member's score, and returns the sum. An absent member counts as 0."""
-    return _add(view, arguments, {b"INCR"})
+    # Redis parses this command as a ZADD, which then lacks its score.
+    if keyword(delta) in _ADD_OPTIONS:
+        raise CommandError(SYNTAX_ERROR)
+    return _add(view, key, [delta, member], {b"INCR"})
 
 
-def _add(view: SlotView, arguments: list[bytes], options: set[bytes]) -> Steps:
-    """Runs ZADD with the options among its arguments, in addition to the given `options`. Returns the number of new
-    members or, with CH, of new and changed members. With INCR it returns the new score, or nil if another option has
-    prevented the change.
+def _add(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) -> Steps:
+    """Runs ZADD on `pairs` of a score and a member. Returns the number of new members or, with CH, of new and changed
+    members. With INCR it returns the new score, or nil if another option has prevented the change.
     """
-    first = _parse_add_options(arguments, options)
     scores: list[float] = []
-    for at in range(first, len(arguments), 2):
-        scores.append(parse_score(arguments[at]))
+    for at in range(0, len(pairs), 2):
+        scores.append(parse_score(pairs[at]))
         if not len(scores) % ELEMENTS_PER_STEP:
             yield
-    members = sorted_set_to_write(view, arguments[1])
+    members = sorted_set_to_write(view, key)
     before, changed = members.length(), 0
     allowed: float | None = None
     for at, score in enumerate(scores):
-        member = arguments[first + 2 * at + 1]
+        member = pairs[2 * at + 1]
         allowed = _allowed_score(members.score(member), score, options) if options else score
         if allowed is not None and members.put(member, allowed):
             changed += 1
         if not (at + 1) % ELEMENTS_PER_STEP:
             yield
     if changed:
-        view.save(arguments[1], members.collection, b"zincr" if b"INCR" in options else b"zadd")
+        view.save(key, members.collection, b"zincr" if b"INCR" in options else b"zadd")
     if b"INCR" in options:
         return allowed
     return changed if b"CH" in options else members.length() - before
 
 
-def _parse_add_options(arguments: list[bytes], options: set[bytes]) -> int:
-    """Adds the options of a ZADD command to `options`, and returns the position of its first score.
+def _read_add_options(reader: ArgumentReader) -> set[bytes]:
+    """Reads the options of ZADD, up to its first score.
 
     Raises: `CommandError` if options exclude each other, or no pairs of a score and a member follow.
     """
-    first = 2
-    while first < len(arguments) and (option := keyword(arguments[first])) in _ADD_OPTIONS:
+    options: set[bytes] = set()
+    while option := reader.accept_any(_ADD_OPTIONS):
         options.add(option)
-        first += 1
-    left = len(arguments) - first
+    left = reader.left()
     if not left or left % 2:
         raise CommandError(SYNTAX_ERROR)
     if b"NX" in options and b"XX" in options:
@@ -107,7 +114,7 @@ def _parse_add_options(arguments: list[bytes], options: set[bytes]) -> int:
         raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"INCR" in options and left > 2:
         raise CommandError("ERR INCR option supports a single increment-element pair")
-    return first
+    return options
 
 
 def _allowed_score(old: float | None, given: float, options: set[bytes]) -> float | None:
@@ -124,63 +131,55 @@ def _allowed_score(old: float | None, given: float, options: set[bytes]) -> floa
     return None if (b"GT" in options and score <= old) or (b"LT" in options and score >= old) else score
 
 
-def _zrem(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zrem(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs ZREM, which removes members, and the key with the last one. Returns the number of members that it has
     removed.
     """
-    return remove_named(view, arguments, sorted_set_to_write(view, arguments[1]), b"zrem")
+    return remove_named(view, key, names, sorted_set_to_write(view, key), b"zrem")
 
 
-def _zcard(view: SlotView, arguments: list[bytes]) -> object:
+def _zcard(view: SlotView, key: bytes) -> object:
     """Runs ZCARD. Returns the number of members, which is 0 for an absent key."""
-    return sorted_set_to_read(view, arguments[1]).length()
+    return sorted_set_to_read(view, key).length()
 
 
-def _zscore(view: SlotView, arguments: list[bytes]) -> object:
+def _zscore(view: SlotView, key: bytes, member: bytes) -> object:
     """Runs ZSCORE. Returns the score of a member, or nil if the member or the key is absent."""
-    return sorted_set_to_read(view, arguments[1]).score(arguments[2])
+    return sorted_set_to_read(view, key).score(member)
 
 
-def _zmscore(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zmscore(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs ZMSCORE. Returns the scores of the named members in order, with nil for each absent one."""
-    members, reply = sorted_set_to_read(view, arguments[1]), ReplyBuilder(view)
-    for at in range(2, len(arguments), ELEMENTS_PER_STEP):
-        reply.add([members.score(member) for member in arguments[at : at + ELEMENTS_PER_STEP]])
+    members, reply = sorted_set_to_read(view, key), ReplyBuilder(view)
+    for at in range(0, len(names), ELEMENTS_PER_STEP):
+        reply.add([members.score(member) for member in names[at : at + ELEMENTS_PER_STEP]])
         yield
     return reply.finish()
 
 
-def _zrank(view: SlotView, arguments: list[bytes]) -> object:
+def _zrank(view: SlotView, key: bytes, member: bytes, with_score: bool | None, reverse: bool) -> object:
     """Runs ZRANK or ZREVRANK.
     Returns a member's position from the lowest or the highest score, or nil if it is absent. With WITHSCORE it returns
     the position and the score.
     """
-    if len(arguments) > 4:
-        raise wrong_arity(arguments[0].decode().lower())
-    with_score = len(arguments) == 4
-    if with_score and keyword(arguments[3]) != b"WITHSCORE":
-        raise CommandError(SYNTAX_ERROR)
-    members = sorted_set_to_read(view, arguments[1])
-    rank = members.rank(arguments[2])
+    members = sorted_set_to_read(view, key)
+    rank = members.rank(member)
     if rank is None:
         return NULL_ARRAY if with_score else None
-    position = rank if len(arguments[0]) == len(b"ZRANK") else members.length() - 1 - rank
-    return [position, members.score(arguments[2])] if with_score else position
+    position = members.length() - 1 - rank if reverse else rank
+    return [position, members.score(member)] if with_score else position
 
 
-def _zrandmember(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zrandmember(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
     """Runs ZRANDMEMBER. Without a count it returns one random member, or nil. With one it returns an array of members,
     each with its score if WITHSCORES is given. A negative count allows a member to repeat.
     """
-    if len(arguments) == 2:
-        fields = FieldMap(sorted_set_to_read(view, arguments[1]).collection)
+    if not options.left():
+        fields = FieldMap(sorted_set_to_read(view, key).collection)
         return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None
-    with_scores = len(arguments) == 4 and keyword(arguments[3]) == b"WITHSCORES"
-    count = parse_random_count(arguments[2], with_values=with_scores)
-    if len(arguments) > 3 and not with_scores:
-        raise CommandError(SYNTAX_ERROR)
+    count, with_scores = read_random_count(options, b"WITHSCORES")
     reply = ReplyBuilder(view)
-    for names, scores in random_chunks(view, FieldMap(sorted_set_to_read(view, arguments[1]).collection), count):
+    for names, scores in random_chunks(view, FieldMap(sorted_set_to_read(view, key).collection), count):
         if with_scores:
             reply.add_pairs(names, [decode_score(score) for score in scores])
         else:
@@ -189,9 +188,9 @@ def _zrandmember(view: SlotView, arguments: list[bytes]) -> Steps:
     return reply.finish()
 
 
-def _zscan(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:
     """Runs ZSCAN. Returns the next cursor, and some members with their scores, which are strings in RESP3 too."""
-    return scan_fields(view, arguments, ValueType.ZSET, _score_text)
+    return scan_fields(view, key, cursor, options, ValueType.ZSET, _score_text)
 
 
 def _score_text(encoded: bytes) -> bytes:
@@ -199,15 +198,17 @@ def _score_text(encoded: bytes) -> bytes:
     return format_double(decode_score(encoded))
 
 
+_WITH_SCORE: Final = optional(lambda argument: parse_keyword(argument, {b"WITHSCORE": True}), arity_error=True)
+
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("zadd", -4, "write denyoom fast", ONE_KEY, _zadd, check=check_elements, bulk=True),
-    RedisCommand("zincrby", 4, "write denyoom fast", ONE_KEY, in_steps(_zincrby), check=check_elements),
-    RedisCommand("zrem", -3, "write fast", ONE_KEY, in_steps(_zrem), bulk=True),
-    RedisCommand("zcard", 2, "readonly fast", ONE_KEY, _zcard),
-    RedisCommand("zscore", 3, "readonly fast", ONE_KEY, _zscore),
-    RedisCommand("zmscore", -3, "readonly fast", ONE_KEY, in_steps(_zmscore), bulk=True),
-    RedisCommand("zrank", -3, "readonly fast", ONE_KEY, _zrank),
-    RedisCommand("zrevrank", -3, "readonly fast", ONE_KEY, _zrank),
-    RedisCommand("zrandmember", -2, "readonly", ONE_KEY, in_steps(_zrandmember)),
-    RedisCommand("zscan", -3, "readonly", ONE_KEY, in_steps(_zscan)),
+    RedisCommand("zadd", "write denyoom fast", KEY + OPTIONS.at_least(2).checked(check_value), _zadd, bulk=True),
+    RedisCommand("zincrby", "write denyoom fast", KEY + STRING + VALUE, _zincrby),
+    RedisCommand("zrem", "write fast", KEY + STRINGS, _zrem, bulk=True),
+    RedisCommand("zcard", "readonly fast", KEY, _zcard),
+    RedisCommand("zscore", "readonly fast", KEY + STRING, _zscore),
+    RedisCommand("zmscore", "readonly fast", KEY + STRINGS, _zmscore, bulk=True),
+    RedisCommand("zrank", "readonly fast", KEY + STRING + _WITH_SCORE + fixed(reverse=False), _zrank),
+    RedisCommand("zrevrank", "readonly fast", KEY + STRING + _WITH_SCORE + fixed(reverse=True), _zrank),
+    RedisCommand("zrandmember", "readonly", KEY + OPTIONS, _zrandmember),
+    RedisCommand("zscan", "readonly", KEY + CURSOR + OPTIONS, _zscan),
 ]

@@ -8,59 +8,61 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.collections.arguments import (
     ELEMENTS_PER_STEP,
-    mpop_keys,
-    parse_at_least,
-    parse_mpop,
+    MPOP_COUNT,
+    MPOP_KEYS,
+    TIMEOUT,
+    parse_pop_count,
     parse_timeout_seconds,
 )
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.members import sorted_set_to_write
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import remove_ranks
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import NO_KEYS, ONE_KEY, Needs, RedisCommand, Steps, Wait, in_steps
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps, Wait
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.execution.syntax import KEY, KEYS, STRING, fixed, one_of, optional
+from raftcache.gateway.redis.protocol.replies import NULL_ARRAY
 from raftcache.statemachine.model.results import ValueType
 
 
-def _zpop(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zpop(view: SlotView, key: bytes, count: int | None, lowest: bool) -> Steps:
     """Runs ZPOPMIN or ZPOPMAX. Returns the members that it has removed with their scores: one, or up to the given
     count.
     """
-    if len(arguments) > 3:
-        raise CommandError(SYNTAX_ERROR)
-    counted = len(arguments) == 3
-    count = parse_at_least(arguments[2], 0, "ERR value is out of range, must be positive") if counted else 1
-    reply, lowest = ReplyBuilder(view), keyword(arguments[0]).endswith(b"MIN")
-    yield from _pop(view, arguments[1], count, reply, lowest=lowest, nested=counted and view.protocol == 3)
+    reply, nested = ReplyBuilder(view), count is not None and view.protocol == 3
+    yield from _pop(view, key, 1 if count is None else count, reply, lowest=lowest, nested=nested)
     return reply.finish()
 
 
-def _bzpop(view: SlotView, arguments: list[bytes]) -> Steps:
+def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> Steps:
     """Runs one attempt of BZPOPMIN or BZPOPMAX, which pop from the first of their sorted sets that exists. Returns that
     key, the member and its score, or nil.
     """
-    parse_timeout_seconds(arguments[-1])
-    key = yield from _first_existing(view, arguments[1:-1])
+    key = yield from _first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
     reply = ReplyBuilder(view)
     reply.add([key])
-    yield from _pop(view, key, 1, reply, lowest=keyword(arguments[0]).endswith(b"MIN"), nested=False)
+    yield from _pop(view, key, 1, reply, lowest=lowest, nested=False)
     return reply.finish()
 
 
-def _zmpop(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs ZMPOP, or one attempt of BZMPOP, which pop up to COUNT members from the first of their sorted sets that
-    exists. Returns that key and the pairs of a member and its score, or nil.
+def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> Steps:
+    """Runs ZMPOP, which pops up to COUNT members from the first of its sorted sets that exists. Returns that key and
+    the pairs of a member and its score, or nil.
     """
-    keys, lowest, count = parse_mpop(arguments, (b"MIN", b"MAX"))
     key = yield from _first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
     reply = ReplyBuilder(view)
     yield from _pop(view, key, count, reply, lowest=lowest, nested=True)
     return [key, reply.finish()]
+
+
+def _bzmpop(view: SlotView, timeout: bytes, keys: list[bytes], lowest: bool, count: int) -> Steps:
+    """Runs one attempt of BZMPOP. Redis checks its timeout last."""
+    parse_timeout_seconds(timeout)
+    return _zmpop(view, keys, lowest, count)
 
 
 def _first_existing(view: SlotView, keys: list[bytes]) -> Generator[None, None, bytes | None]:
@@ -90,33 +92,27 @@ def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest:
     return None
 
 
-def _pop_waits(arguments: list[bytes]) -> Wait:
+def _pop_waits(keys: list[bytes], timeout_ms: int, lowest: bool) -> Wait:
     """Returns the timeout of a BZPOPMIN or BZPOPMAX and what it waits for: one member in any of its sorted sets."""
-    return Wait(ValueType.ZSET, parse_timeout_seconds(arguments[-1]))
+    return Wait(ValueType.ZSET, timeout_ms)
 
 
-def _mpop_waits(arguments: list[bytes]) -> Wait:
+def _mpop_waits(timeout: bytes, keys: list[bytes], lowest: bool, count: int) -> Wait:
     """Returns the timeout of a BZMPOP and what it waits for: members in any of its sorted sets."""
-    count = parse_mpop(arguments, (b"MIN", b"MAX"))[2]
-    return Wait(ValueType.ZSET, parse_timeout_seconds(arguments[1]), count)
+    return Wait(ValueType.ZSET, parse_timeout_seconds(timeout), count)
 
 
-_KEYS_BEFORE_TIMEOUT: Final = (1, -2, 1)
+_MIN: Final = fixed(lowest=True)
+_MAX: Final = fixed(lowest=False)
+_END: Final = one_of({b"MIN": True, b"MAX": False})
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("zpopmin", -2, "write fast", ONE_KEY, in_steps(_zpop)),
-    RedisCommand("zpopmax", -2, "write fast", ONE_KEY, in_steps(_zpop)),
-    RedisCommand("zmpop", -4, "write movablekeys", NO_KEYS, in_steps(_zmpop), find_keys=mpop_keys, needs=Needs.KEYS),
-    RedisCommand("bzpopmin", -3, "write blocking fast", _KEYS_BEFORE_TIMEOUT, in_steps(_bzpop), waits=_pop_waits),
-    RedisCommand("bzpopmax", -3, "write blocking fast", _KEYS_BEFORE_TIMEOUT, in_steps(_bzpop), waits=_pop_waits),
+    RedisCommand("zpopmin", "write fast", KEY + optional(parse_pop_count) + _MIN, _zpop),
+    RedisCommand("zpopmax", "write fast", KEY + optional(parse_pop_count) + _MAX, _zpop),
+    RedisCommand("zmpop", "write movablekeys", MPOP_KEYS + _END + MPOP_COUNT, _zmpop),
+    RedisCommand("bzpopmin", "write blocking fast", KEYS + TIMEOUT + _MIN, _bzpop, waits=_pop_waits),
+    RedisCommand("bzpopmax", "write blocking fast", KEYS + TIMEOUT + _MAX, _bzpop, waits=_pop_waits),
     RedisCommand(
-        "bzmpop",
-        -5,
-        "write blocking movablekeys",
-        NO_KEYS,
-        in_steps(_zmpop),
-        find_keys=mpop_keys,
-        needs=Needs.KEYS,
-        waits=_mpop_waits,
+        "bzmpop", "write blocking movablekeys", STRING + MPOP_KEYS + _END + MPOP_COUNT, _bzmpop, waits=_mpop_waits
     ),
 ]

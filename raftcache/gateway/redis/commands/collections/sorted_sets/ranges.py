@@ -6,7 +6,6 @@ to the offset of a LIMIT, takes O(log n).
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, rank_range
@@ -14,16 +13,20 @@ from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.members import sorted_set_to_read, sorted_set_to_write
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score_bound
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    ONE_KEY,
-    TWO_KEYS,
-    RedisCommand,
-    Steps,
-    in_steps,
-    parse_integer,
-)
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.execution.syntax import (
+    KEY,
+    NAME,
+    OPTIONS,
+    STRING,
+    ArgumentReader,
+    Syntax,
+    fixed,
+    parse_integer,
+    several,
+)
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.sorted_set import ScoredChunk, SortedSet
 from raftcache.statemachine.model.results import ValueType
 
@@ -104,32 +107,28 @@ class _RangeQuery:
     count: int = -1
     """The most members to return. A negative number means all."""
 
-    def parse(self, words: list[bytes], *, stores: bool) -> RankFinder:
-        """Reads the options from `words`, which begin with the two ends of the range, and returns the range without its
-        LIMIT. `stores` says that the command is ZRANGESTORE. Raises: `CommandError`.
+    def parse(self, start: bytes, stop: bytes, options: ArgumentReader, *, stores: bool) -> RankFinder:
+        """Reads the options, and returns the range from `start` to `stop` without its LIMIT. `stores` says that the
+        command is ZRANGESTORE. Raises: `CommandError`.
         """
-        at = 2
-        while at < len(words):
-            word = keyword(words[at])
-            if word == b"WITHSCORES" and not stores:
+        while options.left():
+            if not stores and options.accept(b"WITHSCORES"):
                 self.with_scores = True
-            elif word == b"LIMIT" and at + 2 < len(words):
-                self.offset, self.count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
-                at += 2
-            elif word == b"REV" and self.reverse is None:
+            elif options.accept(b"LIMIT", 2):
+                self.offset, self.count = options.integer(), options.integer()
+            elif self.reverse is None and options.accept(b"REV"):
                 self.reverse = True
-            elif word in (b"BYSCORE", b"BYLEX") and self.by is None:
-                self.by = word
+            elif self.by is None and (by := options.accept_any((b"BYSCORE", b"BYLEX"))):
+                self.by = by
             else:
                 raise CommandError(SYNTAX_ERROR)
-            at += 1
         self.by = self.by or b"BYRANK"
         if self.by == b"BYRANK" and self.count != -1:
             raise CommandError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
         if self.by == b"BYLEX" and self.with_scores:
             raise CommandError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
         parse_range = _RANGE_PARSERS[self.by]
-        return parse_range(words[1], words[0]) if self.reverse and self.by != b"BYRANK" else parse_range(*words[:2])
+        return parse_range(stop, start) if self.reverse and self.by != b"BYRANK" else parse_range(start, stop)
 
     def chunks(self, members: SortedSet, find: RankFinder) -> Iterator[ScoredChunk]:
         """Returns the members that these options select from the range `find`, in the order of the reply."""
@@ -147,35 +146,43 @@ class _RangeQuery:
         return members.chunks(lo, hi, reverse=bool(self.reverse))
 
 
-def _zrange(view: SlotView, arguments: list[bytes], *, by: bytes | None = None, reverse: bool | None = None) -> Steps:
+def _zrange(
+    view: SlotView,
+    key: bytes,
+    start: bytes,
+    stop: bytes,
+    options: ArgumentReader,
+    by: bytes | None = None,
+    reverse: bool | None = None,
+) -> Steps:
     """Runs ZRANGE, or an older form whose name fixes `by` and `reverse`. Returns the members of a range in order."""
     query = _RangeQuery(by, reverse)
-    find = query.parse(arguments[2:], stores=False)
-    chunks = query.chunks(sorted_set_to_read(view, arguments[1]), find)
+    find = query.parse(start, stop, options, stores=False)
+    chunks = query.chunks(sorted_set_to_read(view, key), find)
     return reply_of_members(view, chunks, with_scores=query.with_scores)
 
 
-def _zrangestore(view: SlotView, arguments: list[bytes]) -> Steps:
+def _zrangestore(
+    view: SlotView, destination: bytes, key: bytes, start: bytes, stop: bytes, options: ArgumentReader
+) -> Steps:
     """Runs ZRANGESTORE, which replaces its first key by a range of its second. Returns the number of members."""
     query = _RangeQuery()
-    find = query.parse(arguments[3:], stores=True)
-    chunks = query.chunks(sorted_set_to_read(view, arguments[2]), find)
-    return store_members(view, arguments[1], chunks, b"zrangestore")
+    find = query.parse(start, stop, options, stores=True)
+    chunks = query.chunks(sorted_set_to_read(view, key), find)
+    return store_members(view, destination, chunks, b"zrangestore")
 
 
-def _count(view: SlotView, arguments: list[bytes], *, by: bytes) -> object:
-    """Runs ZCOUNT or ZLEXCOUNT. Returns the number of members in a range of the kind `by`."""
-    find = _RANGE_PARSERS[by](arguments[2], arguments[3])
-    lo, hi = find(sorted_set_to_read(view, arguments[1]))
+def _count(view: SlotView, key: bytes, find: RankFinder) -> object:
+    """Runs ZCOUNT or ZLEXCOUNT. Returns the number of members in a range."""
+    lo, hi = find(sorted_set_to_read(view, key))
     return hi - lo
 
 
-def _zremrange(view: SlotView, arguments: list[bytes], *, by: bytes) -> Steps:
+def _zremrange(view: SlotView, key: bytes, find: RankFinder, name: str) -> Steps:
     """Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. Returns the number of members that it has removed."""
-    find = _RANGE_PARSERS[by](arguments[2], arguments[3])
-    members = sorted_set_to_write(view, arguments[1])
+    members = sorted_set_to_write(view, key)
     lo, hi = find(members)
-    yield from remove_ranks(view, arguments[1], members, (lo, hi), arguments[0].lower())
+    yield from remove_ranks(view, key, members, (lo, hi), name.encode())
     return hi - lo
 
 
@@ -264,20 +271,27 @@ def _fill(view: SlotView, target: SortedSet, chunks: Iterable[ScoredChunk]) -> I
 
 def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisClient]:
     """Returns the definition of a form of ZRANGE whose `name` fixes the kind of its range and its direction."""
-    return RedisCommand(name, -4, "readonly", ONE_KEY, in_steps(partial(_zrange, by=by, reverse=reverse)))
+    return RedisCommand(
+        name, "readonly", KEY + STRING + STRING + OPTIONS + fixed(by=by) + fixed(reverse=reverse), _zrange
+    )
+
+
+def _range(parse: Callable[[bytes, bytes], RankFinder]) -> Syntax[RankFinder]:
+    """Declares the two ends of a range."""
+    return several(2, lambda reader: parse(reader.take(), reader.take()))
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("zrange", -4, "readonly", ONE_KEY, in_steps(_zrange)),
+    RedisCommand("zrange", "readonly", KEY + STRING + STRING + OPTIONS, _zrange),
     _older_range("zrevrange", b"BYRANK", reverse=True),
     _older_range("zrangebyscore", b"BYSCORE", reverse=False),
     _older_range("zrevrangebyscore", b"BYSCORE", reverse=True),
     _older_range("zrangebylex", b"BYLEX", reverse=False),
     _older_range("zrevrangebylex", b"BYLEX", reverse=True),
-    RedisCommand("zrangestore", -5, "write denyoom", TWO_KEYS, in_steps(_zrangestore), access="w r"),
-    RedisCommand("zcount", 4, "readonly fast", ONE_KEY, partial(_count, by=b"BYSCORE")),
-    RedisCommand("zlexcount", 4, "readonly fast", ONE_KEY, partial(_count, by=b"BYLEX")),
-    RedisCommand("zremrangebyrank", 4, "write", ONE_KEY, in_steps(partial(_zremrange, by=b"BYRANK"))),
-    RedisCommand("zremrangebyscore", 4, "write", ONE_KEY, in_steps(partial(_zremrange, by=b"BYSCORE"))),
-    RedisCommand("zremrangebylex", 4, "write", ONE_KEY, in_steps(partial(_zremrange, by=b"BYLEX"))),
+    RedisCommand("zrangestore", "write denyoom", KEY + KEY + STRING + STRING + OPTIONS, _zrangestore, access="w r"),
+    RedisCommand("zcount", "readonly fast", KEY + _range(_by_score), _count),
+    RedisCommand("zlexcount", "readonly fast", KEY + _range(_by_member), _count),
+    RedisCommand("zremrangebyrank", "write", KEY + _range(_by_rank) + NAME, _zremrange),
+    RedisCommand("zremrangebyscore", "write", KEY + _range(_by_score) + NAME, _zremrange),
+    RedisCommand("zremrangebylex", "write", KEY + _range(_by_member) + NAME, _zremrange),
 ]

@@ -1,0 +1,305 @@
+"""Declares the arguments of Redis commands, and parses them into the parameters of the commands' functions.
+
+A command's *syntax* is a sum of parts, each of which gives one parameter. mypy checks the functions against it, and the
+arity and the key positions follow from it:
+
+    def _hincrby(view: SlotView, key: bytes, field: bytes, delta: int) -> object: ...
+
+    RedisCommand("hincrby", "write denyoom fast", KEY + VALUE + INTEGER, _hincrby)
+
+The parts are parsed from left to right when the command runs, so inside MULTI their errors come with EXEC, as in Redis.
+Where Redis first looks at the key or at a later argument, declare a `STRING` and parse it in the function.
+
+Keyword options are read from an `ArgumentReader`, which `OPTIONS` passes. They are code and not a table, because each
+command of Redis has its own rules for repeated and conflicting options, and for which error wins.
+"""
+
+from collections.abc import Callable, Container
+from dataclasses import dataclass, replace
+from typing import Final, Generic, TypeVar, TypeVarTuple
+
+from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, text
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class ArgumentReader:
+    """Reads the arguments of one command from left to right. Keywords are given and returned in upper case."""
+
+    def __init__(self, name: str, arguments: list[bytes], at: int, reserved: int) -> None:
+        self.name = name
+        """The command's name in the table, for the texts of errors."""
+        self.arguments = arguments
+        self._at = at
+        self._reserved = reserved
+        """The number of last arguments that `rest` leaves to later parts of the syntax."""
+        self._peeked: bytes | None = None
+
+    def left(self) -> int:
+        """Returns the number of unread arguments."""
+        return len(self.arguments) - self._at
+
+    def peek(self) -> bytes:
+        """Returns the next argument as a keyword without taking it, or b"" at the end."""
+        if self._peeked is None:
+            self._peeked = keyword(self.arguments[self._at]) if self.left() else b""
+        return self._peeked
+
+    def accept(self, option: bytes, operands: int = 0) -> bool:
+        """Takes the keyword `option` if it is next and at least `operands` arguments follow. Returns whether it did."""
+        if self.peek() != option or self.left() <= operands:
+            return False
+        self.take()
+        return True
+
+    def accept_any(self, options: Container[bytes], operands: int = 0) -> bytes:
+        """Does what `accept` does for any of `options`. Returns the keyword that it took, or b""."""
+        option = self.peek()
+        return option if option in options and self.accept(option, operands) else b""
+
+    def take(self) -> bytes:
+        """Takes the next argument. Raises: `CommandError` at the end."""
+        if not self.left():
+            raise CommandError(SYNTAX_ERROR)
+        self._at += 1
+        self._peeked = None
+        return self.arguments[self._at - 1]
+
+    def integer(self) -> int:
+        """Takes the next argument as an integer. Raises: `CommandError` if it is none."""
+        return parse_integer(self.take())
+
+    def take_many(self, count: int, error: str = SYNTAX_ERROR) -> list[bytes]:
+        """Takes the next `count` arguments. Raises: `CommandError` with the text `error` if there are fewer."""
+        if not 0 <= count <= self.left():
+            raise CommandError(error)
+        self._at += count
+        self._peeked = None
+        return self.arguments[self._at - count : self._at]
+
+    def rest(self) -> list[bytes]:
+        """Takes all remaining arguments."""
+        return self.take_many(self.left() - self._reserved)
+
+    def finish(self, error: str = SYNTAX_ERROR) -> None:
+        """Raises `CommandError` with the text `error` if an argument is left."""
+        if self.left():
+            raise CommandError(error)
+
+    def usage_error(self) -> CommandError:
+        """Returns Redis' error for arguments that fit no form of the command, which differs for a subcommand."""
+        parent, _, subcommand = self.name.upper().partition("|")
+        if not subcommand:
+            return CommandError(SYNTAX_ERROR)
+        return CommandError(
+            f"ERR unknown subcommand or wrong number of arguments for '{text(self.arguments[1])}'. Try {parent} HELP."
+        )
+
+
+@dataclass(slots=True)
+class _SyntaxPart:
+    """The arguments that give one parameter."""
+
+    read: Callable[[ArgumentReader], object] | None = None
+    """Takes the arguments and returns the parameter. None stands for one argument that is passed as it is."""
+    count: int = 1
+    """The number of arguments, or with `more` their least number."""
+    more: bool = False
+    key_step: int = 0
+    """Every so many of the arguments are keys, beginning with the first. 0 means none."""
+    counts_keys: bool = False
+    """Whether the first argument is the number of keys that follow it."""
+    check: Callable[[bytes, LimitsSection], None] | None = None
+
+    def take(self, reader: ArgumentReader) -> object:
+        """Takes this part's arguments from `reader`, and returns its parameter."""
+        read = self.read
+        return reader.take() if read is None else read(reader)
+
+
+class Syntax(Generic[*Ts]):
+    """The declared arguments of a command, which give parameters of the types `Ts`."""
+
+    def __init__(self, parts: list[_SyntaxPart]) -> None:
+        self.parts = parts
+
+    def __add__(self, following: "Syntax[T]") -> "Syntax[*Ts, T]":
+        return Syntax(self.parts + following.parts)
+
+    def at_least(self, count: int) -> "Syntax[*Ts]":
+        """Returns this syntax with another least number of arguments for its last part."""
+        return Syntax([*self.parts[:-1], replace(self.parts[-1], count=count)])
+
+    def checked(self, check: Callable[[bytes, LimitsSection], None]) -> "Syntax[*Ts]":
+        """Returns this syntax with a limit on each argument of its last part. `check` raises `InvalidRequest` for one
+        that Redis accepts and raftcache does not. Inside MULTI it is called when the command is queued.
+        """
+        return Syntax([*self.parts[:-1], replace(self.parts[-1], check=check)])
+
+
+def one(parse: Callable[[bytes], T]) -> Syntax[T]:
+    """Declares one argument, which `parse` converts."""
+    return several(1, lambda reader: parse(reader.take()))
+
+
+def one_of(meanings: dict[bytes, T]) -> Syntax[T]:
+    """Declares one of the keywords in `meanings`, and passes its meaning."""
+    return one(lambda argument: parse_keyword(argument, meanings))
+
+
+def optional(parse: Callable[[bytes], T], *, arity_error: bool = False) -> Syntax[T | None]:
+    """Declares a last argument that may be absent. Further ones get `ArgumentReader.usage_error`, or with `arity_error`
+    the error for a wrong number of arguments.
+    """
+
+    def read(reader: ArgumentReader) -> T | None:
+        if reader.left() > 1:
+            raise wrong_arity(reader.name) if arity_error else reader.usage_error()
+        return parse(reader.take()) if reader.left() else None
+
+    return several(0, read, more=True)
+
+
+def several(count: int, read: Callable[[ArgumentReader], T], *, more: bool = False) -> Syntax[T]:
+    """Declares `count` arguments, or with `more` at least so many, which `read` takes and converts."""
+    return Syntax([_SyntaxPart(read, count, more)])
+
+
+def counted_keys(read: Callable[[ArgumentReader], list[bytes]]) -> Syntax[list[bytes]]:
+    """Declares the argument `numkeys` and so many keys. `read` takes both, and raises the command's own errors."""
+    return Syntax([_SyntaxPart(read, 2, more=True, counts_keys=True)])
+
+
+def fixed(**parameter: T) -> Syntax[T]:
+    """Declares a parameter that takes no argument, such as `fixed(reverse=True)`. It tells apart the commands that
+    share a function. Like the others it is passed by position, so its name is only for the reader.
+    """
+    (value,) = parameter.values()
+    return several(0, lambda _: value)
+
+
+def parse_integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:
+    """Parses an argument as a signed 64-bit decimal integer, without a plus sign or leading zeros.
+
+    Raises: `CommandError` with the text `error` if it is not one.
+    """
+    if len(argument) <= 20:
+        digits = argument[1:] if argument.startswith(b"-") else argument
+        if digits.isdigit() and (not digits.startswith(b"0") or argument == b"0"):
+            if INTEGER_MIN <= (number := int(argument)) <= INTEGER_MAX:
+                return number
+    raise CommandError(error)
+
+
+def parse_keyword(argument: bytes, meanings: dict[bytes, T], error: str = SYNTAX_ERROR) -> T:
+    """Returns the meaning of a keyword. Raises: `CommandError` with the text `error` if it has none."""
+    word = keyword(argument)
+    if word not in meanings:
+        raise CommandError(error)
+    return meanings[word]
+
+
+def wrong_arity(name: str) -> CommandError:
+    """Returns Redis' error for a call of the command `name` with too many or too few arguments."""
+    return WrongArity(f"ERR wrong number of arguments for '{name}' command")
+
+
+NO_ARGUMENTS: Final[Syntax[()]] = Syntax([])
+KEY: Final[Syntax[bytes]] = Syntax([_SyntaxPart(key_step=1)])
+STRING: Final[Syntax[bytes]] = Syntax([_SyntaxPart()])
+VALUE: Final[Syntax[bytes]] = STRING.checked(check_value)
+"""A string that may be stored, so that `limits.value_bytes_max` bounds it."""
+INTEGER: Final[Syntax[int]] = several(1, ArgumentReader.integer)
+
+KEYS: Final[Syntax[list[bytes]]] = Syntax([_SyntaxPart(ArgumentReader.rest, more=True, key_step=1)])
+KEYS_WITH_VALUES: Final[Syntax[list[bytes]]] = Syntax([_SyntaxPart(ArgumentReader.rest, 2, more=True, key_step=2)])
+STRINGS: Final[Syntax[list[bytes]]] = several(1, ArgumentReader.rest, more=True)
+VALUES: Final[Syntax[list[bytes]]] = STRINGS.checked(check_value)
+
+OPTIONS: Final[Syntax[ArgumentReader]] = several(0, lambda reader: reader, more=True)
+"""The remaining arguments, which the function reads itself."""
+NAME: Final[Syntax[str]] = several(0, lambda reader: reader.name)
+"""The command's name in the table, for the texts of errors and events. It takes no argument."""
+
+
+class CommandParser:
+    """Applies a syntax to the calls of one command. They begin with its name, and must have its arity."""
+
+    def __init__(self, name: str, parts: list[_SyntaxPart]) -> None:
+        self._name = name
+        self._first: int = 2 if "|" in name else 1
+        self.count: int = sum([part.count for part in parts])
+        """The least number of arguments behind the name."""
+        self.key_positions = (0, 0, 0)
+        """`(first, last, step)`, as in COMMAND INFO. A last position of -1 means the last argument."""
+        self.key_count_at = 0
+        """The position of the argument `numkeys`, or 0."""
+        self._parts = parts
+        self._reserved = 0
+        self._checked: list[tuple[int, _SyntaxPart]] = []
+        at, more = self._first, False
+        for part in parts:
+            assert not (more and (part.key_step or part.counts_keys or part.check)), f"{name}: a position is not fixed"
+            if part.more:
+                more, self._reserved = True, self._first + self.count - at - part.count
+            if part.key_step:
+                first, last, _ = self.key_positions
+                assert last in (0, at - 1), f"{name}: the keys are not adjacent"
+                self.key_positions = (first or at, -1 - self._reserved if more else at, part.key_step)
+            if part.counts_keys:
+                self.key_count_at = at
+            if part.check is not None:
+                self._checked.append((at, part))
+            at += part.count
+        self.arity: int = -at if more else at
+        """The number of arguments including the name. A negative arity `-n` means at least `n`."""
+
+    def call(self, function: Callable[..., T], arguments: list[bytes], context: object = None) -> T:
+        """Calls `function` with `context`, if there is one, and the parsed arguments. Raises: `CommandError`."""
+        parts, reader = self._parts, ArgumentReader(self._name, arguments, self._first, self._reserved)
+        # Compiled, a call with `*` takes 0.2 us longer, which is 2 % of a GET.
+        first = parts[0].take(reader) if context is None else context
+        left = len(parts) - int(context is None)
+        if left == 0:
+            return function(first)
+        second = parts[-left].take(reader)
+        if left == 1:
+            return function(first, second)
+        third = parts[1 - left].take(reader)
+        if left == 2:
+            return function(first, second, third)
+        if left == 3:
+            return function(first, second, third, parts[-1].take(reader))
+        return function(first, second, third, *[parts[at].take(reader) for at in range(2 - left, 0)])
+
+    def parse_if_valid(self, arguments: list[bytes]) -> list[object] | None:
+        """Returns the parsed arguments, or None if they have an error, which the command reports when it runs."""
+        reader = ArgumentReader(self._name, arguments, self._first, self._reserved)
+        try:
+            return [part.take(reader) for part in self._parts]
+        except CommandError:
+            return None
+
+    def keys(self, arguments: list[bytes]) -> list[bytes]:
+        """Returns the declared keys. Those behind an invalid `numkeys` are left out: the command then fails when it
+        runs, which does not abort a transaction.
+        """
+        first, last, step = self.key_positions
+        if last < 0:
+            return arguments[first : len(arguments) + last + 1 : step]
+        keys = [arguments[1]] if last == 1 else arguments[first : last + 1] if first else []
+        at = self.key_count_at
+        if at and len(arguments[at]) < 10 and arguments[at].isdigit() and at + int(arguments[at]) < len(arguments):
+            keys += arguments[at + 1 : at + 1 + int(arguments[at])]
+        return keys
+
+    def check(self, arguments: list[bytes], limits: LimitsSection) -> None:
+        """Raises `InvalidRequest` if an argument exceeds the limit that `Syntax.checked` has declared for it."""
+        for first, part in self._checked:
+            check = part.check
+            assert check is not None
+            for at in range(first, len(arguments) - self._reserved if part.more else first + part.count):
+                check(arguments[at], limits)
