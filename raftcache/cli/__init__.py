@@ -18,7 +18,7 @@
 - `server`: commands that run or inspect one node, such as `serve` and `debug verify`.
 - `dev`: a development cluster on this machine.
 - `losses`: says how much data or failure tolerance a change would cost.
-- `terminal`: colour, line width and redrawing.
+- `terminal`: tables, colour, line width and redrawing.
 - `toolkit`: what all commands share: options, connections, output and exit codes.
 
 Rules of this package:

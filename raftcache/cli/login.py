@@ -17,10 +17,11 @@ import click
 
 from raftcache.admin.v1 import auth_pb2
 from raftcache.auth.hashing import new_token
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import TIMEOUT, connection_options, duration, parse_seconds
-from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import Document, format_timestamp, note, output_option, show
 from raftcache.cli.toolkit.profiles import Profile, Profiles, load_profiles, profiles_path, save_profiles
 from raftcache.cli.toolkit.target import Target, find_target, has_terminal, saved_credentials, with_typed_password
 from raftcache.client.model.credentials import Secret
@@ -70,8 +71,9 @@ def login(ctx: click.Context, /, expires: str, namespace: str | None, output: st
     profiles.by_name[name], profiles.current = saved, name
     save_profiles(profiles)
     until = f", until {format_timestamp(saved.expires_ms)}" if saved.expires_ms else ""
-    _report(
+    show(
         output,
+        "profile",
         _describe(profiles, name),
         f"saved the profile {name}: {saved.user or 'no user'} at {','.join(saved.endpoints)}{until}",
     )
@@ -203,8 +205,9 @@ def logout(name: str | None, timeout: float, output: str) -> None:
     save_profiles(profiles)
     if problem := _revoke(saved, timeout):
         raise problem
-    _report(
+    show(
         output,
+        "profile",
         _describe(profiles, name),
         f"signed out of {name}" if saved.token or saved.password else f"{name} holds no password or token",
     )
@@ -230,9 +233,6 @@ def list_profiles(output: str) -> None:
     """
     profiles = load_profiles()
     found = [_describe(profiles, name) for name in sorted(profiles.by_name)]
-    if output == JSON:
-        write_json("profiles", {"profiles": found})
-        return
     rows = [
         [
             each["name"] + (" *" if each["current"] else ""),
@@ -242,7 +242,8 @@ def list_profiles(output: str) -> None:
         ]
         for each in found
     ]
-    click.echo(table(["NAME", "USER", "SECRET", "EXPIRES", "TLS", "ENDPOINTS"], rows))
+    text = table(["NAME", "USER", "SECRET", "EXPIRES", "TLS", "ENDPOINTS"], rows)
+    show(output, "profiles", {"profiles": found}, text)
 
 
 @profile.command("use")
@@ -258,7 +259,7 @@ def use_profile(name: str, output: str) -> None:
     profiles.require(name)
     profiles.current = name
     save_profiles(profiles)
-    _report(output, _describe(profiles, name), f"the current profile is {name}")
+    show(output, "profile", _describe(profiles, name), f"the current profile is {name}")
 
 
 @profile.command("delete")
@@ -277,7 +278,7 @@ def delete_profile(name: str, timeout: float, output: str) -> None:
     save_profiles(replace(profiles, current="" if profiles.current == name else profiles.current))
     if problem := _revoke(saved, timeout):
         raise problem
-    _report(output, {"name": name, "deleted": True}, f"deleted the profile {name}")
+    show(output, "profile", {"name": name, "deleted": True}, f"deleted the profile {name}")
 
 
 def _describe(profiles: Profiles, name: str) -> Document:
@@ -292,11 +293,3 @@ def _describe(profiles: Profiles, name: str) -> Document:
         "expires": format_timestamp(saved.expires_ms) if saved.expires_ms else None,
         "tls": saved.tls is not None,
     }
-
-
-def _report(output: str, document: Document, text: str) -> None:
-    """Prints the result of a change of one profile: `document` if the format `output` is JSON, and otherwise `text`."""
-    if output == JSON:
-        write_json("profile", document)
-    else:
-        click.echo(text)

@@ -9,6 +9,7 @@ Rules of this file:
 """
 
 import errno
+import io
 import os
 import sys
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from raftcache.cli.terminal import colour_choice
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
+from raftcache.cli.toolkit.output import output_is_unicode
 from raftcache.errors import RaftCacheError
 from raftcache.version import BUILD, VERSION
 
@@ -140,6 +142,8 @@ class RootGroup(click.Group):
         # gRPC reads this when it is first imported. Its own log lines, one for each failed handshake, would mix with a
         # command's output and a node's JSON log.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        if isinstance(sys.stdout, io.TextIOWrapper) and not output_is_unicode():
+            sys.stdout.reconfigure(errors="replace")
         given = list(sys.argv[1:] if args is None else args)
         try:
             return super().main(given, *rest, **options)

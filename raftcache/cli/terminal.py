@@ -1,8 +1,9 @@
-"""Colour, line width and redrawing, for the reports that people read on a terminal.
+"""Tables, colour, line width and redrawing, for the reports that people read on a terminal.
 
 Rules of this file:
 - Text is always styled. `click.echo` removes the styles unless it writes to a terminal, or as `colour_choice` says.
 - Colour only stresses what the words already say.
+- A table has headings in capitals, aligned columns and no borders, so that grep and awk work on it.
 """
 
 import os
@@ -64,12 +65,6 @@ def output_width() -> int:
     return max(size.columns, WIDTH_MIN) if size else WIDTH
 
 
-def encodable(text: str) -> str:
-    """Returns `text` with a question mark for each character that the encoding of standard output lacks."""
-    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
-    return text.encode(encoding, "replace").decode(encoding)
-
-
 def visible_length(text: str) -> int:
     """Returns the number of characters in `text` without those of its styles."""
     return len(click.unstyle(text))
@@ -89,34 +84,34 @@ def _break_lines(text: str, width: int) -> list[str]:
     return [line.replace(NO_BREAK_SPACE, " ") for line in textwrap.wrap(joined, width, break_on_hyphens=False)]
 
 
-def fitted_table(
+def table(
     headings: Sequence[str],
     rows: Sequence[Sequence[object]],
     *,
     right: Sequence[str] = (),
     optional: Sequence[str] = (),
-    wide: bool = False,
+    fit: bool = False,
 ) -> str:
-    """Returns a table that fits the output. Its cells may be styled, and a column of empty cells is left out.
+    """Returns the rows as aligned columns below their headings. Cells may be styled. The columns that `right` names are
+    aligned to the right, and those that `optional` names are left out if they are empty.
 
-    The columns that `right` names are aligned to the right. While the table is too wide, those that `optional` names are
-    left out, in that order. After that, the widest cells continue on further lines. With `wide`, the table takes as much
-    room as it needs.
+    With `fit`, the table fits the output. Every empty column is left out, and then the optional ones in their order, as
+    far as needed. After that, the widest cells continue on further lines.
     """
     records = [dict(zip(headings, map(str, row), strict=True)) for row in rows]
     widths = {
-        heading: max(len(heading), *(visible_length(record[heading]) for record in records))
+        heading: max([len(heading), *(visible_length(record[heading]) for record in records)])
         for heading in headings
-        if any(record[heading] for record in records)
+        if any(record[heading] for record in records) or not (fit or heading in optional)
     }
     spare, width = list(optional), output_width()
-    while not wide and sum(widths.values()) + 2 * (len(widths) - 1) > width:
+    while fit and sum(widths.values()) + 2 * (len(widths) - 1) > width:
         if spare:
             widths.pop(spare.pop(0), None)
         else:
             widths[max(widths, key=widths.__getitem__)] -= 1
     titles = {heading: click.style(heading, bold=True) for heading in widths}
-    return encodable("\n".join(_row_text(record, widths, right) for record in (titles, *records)))
+    return "\n".join(_row_text(record, widths, right) for record in (titles, *records))
 
 
 def _row_text(cells: dict[str, str], widths: dict[str, int], right: Sequence[str]) -> str:

@@ -10,7 +10,7 @@ from raftcache.admin.v1 import auth_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient, AdminRequest, Response
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import JSON, Document, note, write_json
+from raftcache.cli.toolkit.output import JSON, Document, as_document, note, write_json
 
 
 @contextmanager
@@ -65,13 +65,7 @@ def print_change(change: auth_pb2.AuthChange, output: str, *, secret: str = "", 
             "as before; `raftcache auth status` shows them"
         )
     if output == JSON:
-        document = {
-            "description": change.description,
-            "changed": change.changed,
-            "lagging_nodes": list(change.lagging_nodes),
-            "warnings": list(change.warnings),
-        }
-        write_json("auth-change", document | (more or {}))
+        write_json("auth-change", as_document(change) | (more or {}))
     elif secret:
         click.echo(secret)
         note(f"{change.description}; the secret is shown only this once")

@@ -7,8 +7,9 @@ from typing import Any
 import click
 
 from raftcache.admin.v1 import auth_pb2
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.options import base64_bytes
-from raftcache.cli.toolkit.output import Document, bytes_document, printable, table
+from raftcache.cli.toolkit.output import Document, as_document, bytes_document, printable
 
 
 def _key_prefix(text: str) -> bytes:
@@ -120,11 +121,8 @@ def rights_text(rights: auth_pb2.Rights) -> str:
 
 def rights_document(rights: auth_pb2.Rights) -> Document:
     """Returns rights as a JSON document."""
-    return {
-        "keys": [
-            {"access": grant.access, "namespace": grant.namespace, "prefix": bytes_document(grant.prefix)}
-            for grant in rights.keys
-        ],
-        "channels": [{"access": grant.access, "prefix": bytes_document(grant.prefix)} for grant in rights.channels],
-        "privileges": list(rights.privileges),
-    }
+    return as_document(
+        rights,
+        keys=[as_document(grant, prefix=bytes_document(grant.prefix)) for grant in rights.keys],
+        channels=[as_document(grant, prefix=bytes_document(grant.prefix)) for grant in rights.channels],
+    )

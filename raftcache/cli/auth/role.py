@@ -8,10 +8,11 @@ from raftcache.admin.v1 import auth_pb2
 from raftcache.admin.v1.auth_pb2 import Rights, Role
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_options, rights_rows, rights_text
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+from raftcache.cli.toolkit.output import Document, as_document, output_option, show
 from raftcache.errors import RaftCacheError
 
 
@@ -107,18 +108,16 @@ def list_(target: Target, output: str) -> None:
     raftcache auth role list -o json | jq -r '.roles[] | select(.builtin | not) | .name'
     """
     roles = fetch_all(target, auth_pb2.ListRolesRequest(), "roles")
-    if output == JSON:
-        write_json("roles", {"roles": [_role_document(each) for each in roles]})
-    else:
-        rows = [(each.name, *row) for each in roles for row in rights_rows(each.rights) or [("nothing", "", "")]]
-        click.echo(table(("ROLE", "MAY", "IN", "PREFIX"), rows))
+    rows = [(each.name, *row) for each in roles for row in rights_rows(each.rights) or [("nothing", "", "")]]
+    document = {"roles": [_role_document(each) for each in roles]}
+    show(output, "roles", document, table(("ROLE", "MAY", "IN", "PREFIX"), rows))
 
 
-@role.command()
+@role.command("show")
 @click.argument("name")
 @target_options
 @output_option
-def show(name: str, target: Target, output: str) -> None:
+def show_(name: str, target: Target, output: str) -> None:
     """Show the rights of one role.
 
     \b
@@ -127,10 +126,8 @@ def show(name: str, target: Target, output: str) -> None:
     if not name:
         raise click.UsageError("the name is empty")
     (found,) = fetch_all(target, auth_pb2.ListRolesRequest(name=name), "roles")
-    if output == JSON:
-        write_json("role", _role_document(found))
-    else:
-        click.echo(f"role {found.name}{' (built in)' * found.builtin}\n\n{rights_text(found.rights)}")
+    text = f"role {found.name}{' (built in)' * found.builtin}\n\n{rights_text(found.rights)}"
+    show(output, "role", _role_document(found), text)
 
 
 def _require_some(rights: Rights) -> None:
@@ -160,4 +157,4 @@ def _warnings_of_missing_namespaces(target: Target, rights: Rights) -> list[str]
 
 def _role_document(found: Role) -> Document:
     """Returns a role and its rights as a JSON document."""
-    return {"name": found.name, "builtin": found.builtin, **rights_document(found.rights)}
+    return as_document(found, omit=("rights",)) | rights_document(found.rights)

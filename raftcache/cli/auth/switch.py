@@ -7,9 +7,17 @@ from raftcache.admin.v1.auth_pb2 import NodeAuthStatus
 from raftcache.cli.auth.calls import fetch, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, plural, table, write_json
+from raftcache.cli.toolkit.output import (
+    Document,
+    as_document,
+    format_timestamp,
+    output_option,
+    plural,
+    show,
+)
 
 
 @click.group()
@@ -78,16 +86,13 @@ def status(target: Target, output: str) -> None:
     """
     found = fetch(target, auth_pb2.GetAuthStatusRequest())
     nodes = sorted(found.nodes, key=lambda node: node.name)
-    if output == JSON:
-        counts = {name: getattr(found, name) for name in ("enabled", "users", "administrators", "roles", "tokens")}
-        write_json("auth-status", counts | {"nodes": [_node_document(node) for node in nodes]})
-        return
-    click.echo(
+    summary = (
         f"access control is {'on' if found.enabled else 'off'}: {plural(found.users, 'user')} "
         f"({plural(found.administrators, 'admin')}), {plural(found.roles, 'role')} of your own, "
         f"{plural(found.tokens, 'token')}\n"
     )
-    click.echo(table(("NODE", "ACCESS CONTROL", "TABLE", "NOTE"), [_node_row(node) for node in nodes]))
+    details = table(("NODE", "ACCESS CONTROL", "TABLE", "NOTE"), [_node_row(node) for node in nodes])
+    show(output, "auth-status", as_document(found, nodes=list(map(_node_document, nodes))), f"{summary}\n{details}")
 
 
 def _node_row(node: NodeAuthStatus) -> tuple[str, str, str, str]:
@@ -102,11 +107,10 @@ def _node_row(node: NodeAuthStatus) -> tuple[str, str, str, str]:
 
 def _node_document(node: NodeAuthStatus) -> Document:
     """Returns the state of access control on one node as a JSON document, with null for what is unknown."""
-    facts = {name: getattr(node, name) for name in ("enabled", "required", "table", "plain_peer_port")}
-    facts["epoch"] = str(node.epoch)
-    return {"node": str(node.node), "name": node.name, "alive": node.alive} | (
-        facts if node.alive else dict.fromkeys(facts)
-    )
+    document = as_document(node)
+    return {
+        name: value if node.alive or name in ("node", "name", "alive") else None for name, value in document.items()
+    }
 
 
 @auth.command()
@@ -120,19 +124,12 @@ def whoami(target: Target, output: str) -> None:
     raftcache auth whoami --token-file web.token
     """
     me = fetch(target, auth_pb2.WhoAmIRequest())
-    if output == JSON:
-        document = {
-            "enabled": me.enabled,
-            "user": me.user or None,
-            "method": me.method or None,
-            "roles": list(me.roles),
-            "rights": rights_document(me.rights),
-            "token": token_document(me.token) if me.HasField("token") else None,
-        }
-        write_json("whoami", document)
-    elif not me.enabled:
-        click.echo("access control is off: credentials are not checked, and you may do everything")
+    if not me.enabled:
+        text = "access control is off: credentials are not checked, and you may do everything"
     else:
         method = f"token {me.token.id}, until {format_timestamp(me.token.expires_ms)}" if me.token.id else me.method
         roles = f"; roles: {', '.join(me.roles)}" if me.roles else ""
-        click.echo(f"{me.user}, signed in by {method}{roles}\n\n{rights_text(me.rights)}")
+        text = f"{me.user}, signed in by {method}{roles}\n\n{rights_text(me.rights)}"
+    token = token_document(me.token) if me.HasField("token") else None
+    document = as_document(me, nullable=("user", "method"), rights=rights_document(me.rights), token=token)
+    show(output, "whoami", document, text)

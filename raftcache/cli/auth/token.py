@@ -6,9 +6,10 @@ from raftcache.admin.v1 import auth_pb2
 from raftcache.admin.v1.auth_pb2 import Token
 from raftcache.auth.hashing import new_token, token_id_of
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.new_password import require_private_connection
 from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
-from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, table, write_json
+from raftcache.cli.toolkit.output import Document, as_document, format_timestamp, output_option, show
 
 
 @click.group()
@@ -88,10 +89,7 @@ def list_(user: str, target: Target, output: str) -> None:
     raftcache auth token list web -o json | jq -r '.tokens[].expires'
     """
     tokens = fetch_all(target, auth_pb2.ListTokensRequest(user=user), "tokens")
-    if output == JSON:
-        write_json("tokens", {"tokens": [token_document(each) for each in tokens]})
-    else:
-        click.echo(tokens_text(tokens))
+    show(output, "tokens", {"tokens": [token_document(each) for each in tokens]}, tokens_text(tokens))
 
 
 def tokens_text(tokens: list[Token]) -> str:
@@ -105,10 +103,10 @@ def tokens_text(tokens: list[Token]) -> str:
 
 def token_document(found: Token) -> Document:
     """Returns what is known of a token as a JSON document."""
-    return {
-        "id": found.id,
-        "user": found.user,
-        "created": format_timestamp(found.created_ms),
-        "expires": format_timestamp(found.expires_ms),
-        "description": found.description or None,
-    }
+    return as_document(
+        found,
+        nullable=("description",),
+        omit=("created_ms", "expires_ms"),
+        created=format_timestamp(found.created_ms),
+        expires=format_timestamp(found.expires_ms),
+    )

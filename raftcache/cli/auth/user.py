@@ -10,6 +10,7 @@ from raftcache.admin.v1.auth_pb2 import User
 from raftcache.cli.auth.calls import fetch, fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document, tokens_text
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit import target as targets
 from raftcache.cli.toolkit.new_password import (
     PasswordSource,
@@ -18,7 +19,7 @@ from raftcache.cli.toolkit.new_password import (
     require_private_connection,
 )
 from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+from raftcache.cli.toolkit.output import Document, as_document, output_option, show
 
 
 @click.group()
@@ -197,17 +198,14 @@ def list_(target: Target, output: str) -> None:
     raftcache auth user list -o json | jq -r '.users[] | select(.passwords == 2) | .name'
     """
     users = fetch_all(target, auth_pb2.ListUsersRequest(), "users")
-    if output == JSON:
-        write_json("users", {"users": [_user_document(each) for each in users]})
-    else:
-        click.echo(_users_text(users))
+    show(output, "users", {"users": [_user_document(each) for each in users]}, _users_text(users))
 
 
-@user.command()
+@user.command("show")
 @click.argument("name")
 @target_options
 @output_option
-def show(name: str, target: Target, output: str) -> None:
+def show_(name: str, target: Target, output: str) -> None:
     """Show one user, with all its rights and its tokens.
 
     \b
@@ -223,11 +221,9 @@ def show(name: str, target: Target, output: str) -> None:
         for field in ("keys", "channels", "privileges"):
             known = getattr(rights, field)
             known.extend([each for each in getattr(more, field) if each not in known])
-    if output == JSON:
-        details = {"rights": rights_document(rights), "tokens": [token_document(each) for each in tokens]}
-        write_json("user", _user_document(found) | details)
-    else:
-        click.echo("\n\n".join([_users_text([found]), rights_text(rights), *([tokens_text(tokens)] if tokens else [])]))
+    details = {"rights": rights_document(rights), "tokens": [token_document(each) for each in tokens]}
+    text = "\n\n".join([_users_text([found]), rights_text(rights), *([tokens_text(tokens)] if tokens else [])])
+    show(output, "user", _user_document(found) | details, text)
 
 
 def _users_text(users: list[User]) -> str:
@@ -238,9 +234,4 @@ def _users_text(users: list[User]) -> str:
 
 def _user_document(found: User) -> Document:
     """Returns a user as a JSON document."""
-    return {
-        "name": found.name,
-        "roles": list(found.roles),
-        "passwords": found.passwords,
-        "certificate_name": found.certificate_name or None,
-    }
+    return as_document(found, nullable=("certificate_name",))

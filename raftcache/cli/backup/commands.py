@@ -11,9 +11,10 @@ import click
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import YEAR_MS
 from raftcache.cli.backup.interval import report_interval
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import CliError, ExitCode, interrupt_on_termination
 from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, show, write_json
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import Corruption, RaftCacheError
@@ -202,12 +203,8 @@ def expect(interval: int, target: Target, output: str) -> None:
     raftcache backup expect never
     """
     report_interval(target, interval)
-    if output == JSON:
-        write_json("backup-interval", {"interval_ms": interval})
-    elif interval:
-        click.echo(f"the cluster expects a backup every {format_duration(interval, unit='ms')}")
-    else:
-        click.echo("the cluster expects no backups")
+    expected = f"a backup every {format_duration(interval, unit='ms')}" if interval else "no backups"
+    show(output, "backup-interval", {"interval_ms": interval}, f"the cluster expects {expected}")
 
 
 @backup.command("list")
@@ -240,7 +237,7 @@ def list_backups(location: str, output: str) -> None:
         write_json("backups", {"backups": documents})
     elif rows:
         headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE", "AUTH")
-        click.echo(table(headings, rows, right=frozenset({4, 5, 6})))
+        click.echo(table(headings, rows, right=("SHARDS", "RECORDS", "SIZE")))
     else:
         note(f"no backups in {hide_passwords(location)}")
 
@@ -312,15 +309,11 @@ def restore(
         archive = _find_backup(location, name, complete=True)
         cluster, begun = restore_backup(archive, target, with_users=not without_users, bytes_per_second=rate)
     revision, switch = str(begun.revision), "on" if begun.access_control else "off"
-    if output == JSON:
-        write_json(
-            "restore", {"name": archive.name, "cluster": str(cluster), "revision": revision, "access_control": switch}
-        )
-    else:
-        click.echo(
-            f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}; "
-            f"access control is {switch}"
-        )
+    text = (
+        f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}; access control is {switch}"
+    )
+    document = {"name": archive.name, "cluster": str(cluster), "revision": revision, "access_control": switch}
+    show(output, "restore", document, text)
 
 
 def _restore_namespace(
@@ -332,10 +325,8 @@ def _restore_namespace(
     with interrupt_on_termination(), _translate_archive_errors():
         archive = _find_backup(location, name, complete=True)
         keys, expired = restore_namespace(archive, target, name=namespace, into=into, bytes_per_second=rate)
-    if output == JSON:
-        write_json("namespace-restore", {"name": archive.name, "namespace": into, "keys": keys, "expired": expired})
-    else:
-        click.echo(f"restored {plural(keys, 'key')} of {archive.url} into namespace {into}; {expired:,} had expired")
+    text = f"restored {plural(keys, 'key')} of {archive.url} into namespace {into}; {expired:,} had expired"
+    show(output, "namespace-restore", {"name": archive.name, "namespace": into, "keys": keys, "expired": expired}, text)
 
 
 def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
@@ -382,15 +373,13 @@ def _translate_archive_errors() -> Iterator[None]:
 def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest", output: str) -> None:
     """Prints the summary of a backup. `done` is the verb that the line begins with, such as "saved"."""
     document = _backup_document(archive, manifest)
-    if output == JSON:
-        write_json("backup", document)
-    else:
-        click.echo(
-            f"{done} {archive.url}: {plural(manifest.key_records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
-            f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
-            f"or up to {manifest.window_ms / 1000:.1f} s later; access control {document['access_control']}, "
-            f"{plural(document['users'], 'user')}"
-        )
+    text = (
+        f"{done} {archive.url}: {plural(manifest.key_records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
+        f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
+        f"or up to {manifest.window_ms / 1000:.1f} s later; access control {document['access_control']}, "
+        f"{plural(document['users'], 'user')}"
+    )
+    show(output, "backup", document, text)
 
 
 def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Document:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.catalog.settings import settings_as_text
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import confirm, yes_option
 from raftcache.cli.toolkit.output import (
@@ -17,7 +18,6 @@ from raftcache.cli.toolkit.output import (
     output_option,
     plural,
     printable,
-    table,
     write_json,
 )
 from raftcache.clock import SystemClock
@@ -125,10 +125,11 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
     access = f"access control: {_switch_name(recovery.auth)}"
     if recovery.auth is not None and recovery.auth.users:
         access += f", {plural(len(recovery.auth.users), 'user')}; revocations that these directories missed are undone"
+    numbers = ("SHARD", "KEYS", "UP TO ENTRY", "UNCONFIRMED")
     parts = [
         "\n  ".join([f"cluster {recovery.cluster}", access, *recovery.notes]),
-        table(("SHARD", "LAST ENTRY", "SURVIVOR"), held, right=frozenset({0, 1})),
-        table(("SHARD", "KEYS", "UP TO ENTRY", "UNCONFIRMED", "MISSING"), saved, right=frozenset(range(4))),
+        table(("SHARD", "LAST ENTRY", "SURVIVOR"), held, right=("SHARD", "LAST ENTRY")),
+        table((*numbers, "MISSING"), saved, right=numbers),
     ]
     return "\n\n".join([*parts, *filter(None, (_loss_text(recovery, finding) for finding in findings))])
 

@@ -12,7 +12,16 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
-from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, printable, write_json
+from raftcache.cli.toolkit.output import (
+    JSON,
+    Document,
+    as_document,
+    format_timestamp,
+    note,
+    output_option,
+    printable,
+    write_json,
+)
 from raftcache.clock import SystemClock
 from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX
 from raftcache.telemetry.journal import JOURNALED_EVENTS
@@ -155,14 +164,11 @@ def event_text(event: admin_pb2.ClusterEvent, *, fit: bool = False) -> str:
 
 def event_document(event: admin_pb2.ClusterEvent) -> Document:
     """Returns an event as a JSON document."""
-    return {
-        "id": event.id,
-        "time": format_timestamp(event.time_ms),
-        "level": event.level,
-        "event": event.name,
-        "node": event.node_name,
-        "node_id": str(event.node),
-        "count": event.count,
-        "shards": list(event.shards),
-        "fields": dict(sorted(event.fields.items())),
-    }
+    return as_document(
+        event,
+        omit=("time_ms", "name", "node_name"),
+        time=format_timestamp(event.time_ms),
+        event=event.name,
+        node=event.node_name,
+        node_id=str(event.node),
+    )

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import red, wrap, yellow
-from raftcache.cli.toolkit.output import Document, format_age, format_timestamp, plural
+from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, plural
 from raftcache.clock import SystemClock
 
 ENTRIES_PER_CODE_MAX = 5
@@ -55,12 +55,5 @@ def _format_group(alike: list[admin_pb2.Finding]) -> str:
 
 def finding_document(finding: admin_pb2.Finding) -> Document:
     """Returns a problem or notice of the cluster's status as a JSON document."""
-    return {
-        "code": finding.code or None,
-        "severity": finding.severity,
-        "text": finding.text,
-        "advice": finding.advice or None,
-        "since": format_timestamp(finding.since_ms) if finding.since_ms else None,
-        "node": str(finding.node) if finding.node else None,
-        "shard": finding.shard if finding.HasField("shard") else None,
-    }
+    since = format_timestamp(finding.since_ms) if finding.since_ms else None
+    return as_document(finding, nullable=("code", "advice", "node"), omit=("since_ms",), since=since)

@@ -15,7 +15,7 @@ from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
+from raftcache.cli.toolkit.output import note, output_option, plural, show
 from raftcache.client.model.credentials import Credentials
 from raftcache.errors import (
     NotInCluster,
@@ -119,16 +119,14 @@ def init(
         cluster = _await_leaders(admin)
     if cluster is not None:
         _warn_of_few_hosts(cluster)
-    if output == JSON:
-        write_json("init", {"cluster": str(identity), "made": True})
-        return
-    click.echo(f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it")
+    lines = [f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it"]
     if admin_name:
-        click.echo(f"Access control is on: `raftcache auth login --user {admin_name}` signs you in.")
+        lines.append(f"Access control is on: `raftcache auth login --user {admin_name}` signs you in.")
     if for_restore:
-        click.echo("It refuses clients until `raftcache backup restore` has ended.")
+        lines.append("It refuses clients until `raftcache backup restore` has ended.")
     if shards is not None and cluster is not None and shards < len(cluster.nodes):
-        click.echo(FEW_SHARDS_NOTE)
+        lines.append(FEW_SHARDS_NOTE)
+    show(output, "init", {"cluster": str(identity), "made": True}, "\n".join(lines))
 
 
 def _with_first_admin(
@@ -189,10 +187,8 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
         note(f"the replica count is {count}; `raftcache cluster set replicas {request.replicas}` changes it")
     if request.for_restore and not any(job.kind == "restore" for job in cluster.jobs):
         note("the cluster is open to clients; it takes a restore only while it holds no keys")
-    if output == JSON:
-        write_json("init", {"cluster": str(cluster.cluster), "made": False})
-    else:
-        click.echo(f"these nodes already form cluster {cluster.cluster}; nothing was changed")
+    text = f"these nodes already form cluster {cluster.cluster}; nothing was changed"
+    show(output, "init", {"cluster": str(cluster.cluster), "made": False}, text)
 
 
 def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:

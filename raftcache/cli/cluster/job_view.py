@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.terminal import fitted_table, terminal_size
+from raftcache.cli.terminal import table, terminal_size
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import Document, note, printable, table
+from raftcache.cli.toolkit.output import Document, as_document, note, printable
 
 OPEN_STATES = ("queued", "running", "cancelling")
 POLL_SECONDS = 0.25
@@ -44,13 +44,13 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
         )
         for job in jobs
     ]
-    return table(("JOB", "STATE", "DONE", "SUBMITTED", "BY", "WHAT", "NOTE"), rows, right=frozenset({0, 2}))
+    return table(("JOB", "STATE", "DONE", "SUBMITTED", "BY", "WHAT", "NOTE"), rows, right=("JOB", "DONE"))
 
 
 def jobs_summary(jobs: Iterable[admin_pb2.Job]) -> str:
     """Returns the table of jobs (long cluster operations) in `raftcache status`, or "" if there are none."""
     rows = [(job.id, job.state, f"{job.done}/{job.total}", job.what, _note_cell(job)) for job in jobs]
-    return fitted_table(("JOB", "STATE", "DONE", "WHAT", "NOTE"), rows, right=("JOB", "DONE"))
+    return table(("JOB", "STATE", "DONE", "WHAT", "NOTE"), rows, right=("JOB", "DONE"), fit=True)
 
 
 def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
@@ -71,21 +71,13 @@ def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
 
 def job_document(job: admin_pb2.Job) -> Document:
     """Returns a job (a long cluster operation, such as a replica move) as a JSON document."""
-    return {
-        "id": str(job.id),
-        "kind": job.kind,
-        "what": job.what,
-        "state": job.state,
-        "by": job.by,
-        "user": job.user or None,
-        "reason": job.reason or None,
-        "key": job.key or None,
-        "submitted": _format_time(job.submitted_ms),
-        "ended": _format_time(job.ended_ms),
-        "done": job.done,
-        "total": job.total,
-        "note": job.note or None,
-    }
+    return as_document(
+        job,
+        nullable=("user", "reason", "key", "note"),
+        omit=("submitted_ms", "ended_ms"),
+        submitted=_format_time(job.submitted_ms),
+        ended=_format_time(job.ended_ms),
+    )
 
 
 def _is_blocked(job: admin_pb2.Job) -> bool:

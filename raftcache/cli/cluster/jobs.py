@@ -13,7 +13,7 @@ from raftcache.cli.cluster.job_view import find_job, job_document, job_text, job
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import JSON, Document, output_option, write_json
+from raftcache.cli.toolkit.output import JSON, Document, output_option, show
 
 WAIT_SECONDS = 3600.0
 """The default timeout with `--wait`, which is enough to copy a few hundred gigabytes."""
@@ -52,11 +52,9 @@ class JobOptions:
         if self.should_wait:
             for job_id in submitted:
                 wait_for_job(with_wait_timeout(self.target), job_id)
-        if self.output == JSON:
-            outcome = {"dry_run": self.dry_run, "done": self.should_wait, "description": description}
-            write_json(schema, document | outcome | {"jobs": [str(job_id) for job_id in submitted]})
-        elif self.should_wait:
-            click.echo("done")
+        outcome = {"dry_run": self.dry_run, "done": self.should_wait, "description": description}
+        text = "done" if self.should_wait else None
+        show(self.output, schema, document | outcome | {"jobs": [str(job_id) for job_id in submitted]}, text)
 
 
 def job_options(function: Any) -> Any:
@@ -114,18 +112,15 @@ def list_(ended: bool, target: Target, output: str) -> None:
     """
     with translate_errors(writes=False), AdminClient(target) as admin:
         listed = admin.jobs(ended=ended)
-    if output == JSON:
-        write_json("jobs", {"jobs": [job_document(job) for job in listed]})
-    else:
-        click.echo(jobs_text(listed))
+    show(output, "jobs", {"jobs": [job_document(job) for job in listed]}, jobs_text(listed))
 
 
-@jobs.command()
+@jobs.command("show")
 @click.argument("name", metavar="JOB")
 @_wait_option
 @target_options
 @output_option
-def show(name: str, wait: bool, target: Target, output: str) -> None:
+def show_(name: str, wait: bool, target: Target, output: str) -> None:
     """Show one job, and what each of its shards waits for.
 
     With --wait the exit code is 0 only if the job is done.
@@ -137,10 +132,7 @@ def show(name: str, wait: bool, target: Target, output: str) -> None:
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = find_job(admin, name, steps=not wait)
     job = wait_for_job(with_wait_timeout(target), found.job.id) if wait else found.job
-    if output == JSON:
-        write_json("job", job_document(job) | {"steps": list(found.steps)})
-    else:
-        click.echo(job_text(job, found.steps))
+    show(output, "job", job_document(job) | {"steps": list(found.steps)}, job_text(job, found.steps))
 
 
 @jobs.command()
@@ -164,8 +156,5 @@ def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) ->
         job = admin.send(admin_pb2.CancelJobRequest(id=find_job(admin, name).job.id, dry_run=dry_run)).job
     if wait and not dry_run:
         job = wait_for_job(with_wait_timeout(target), job.id, wanted="cancelled")
-    if output == JSON:
-        write_json("job-cancel", job_document(job) | {"dry_run": dry_run})
-    else:
-        outcome = "can be cancelled (dry run: nothing was changed)" if dry_run else f"is {job.state}"
-        click.echo(f"job {job.id} ({job.what}) {outcome}")
+    outcome = "can be cancelled (dry run: nothing was changed)" if dry_run else f"is {job.state}"
+    show(output, "job-cancel", job_document(job) | {"dry_run": dry_run}, f"job {job.id} ({job.what}) {outcome}")

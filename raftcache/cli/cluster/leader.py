@@ -7,7 +7,7 @@ from raftcache.cli.cluster.status_view import find_node, find_shard
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, output_option, write_json
+from raftcache.cli.toolkit.output import output_option, show
 
 
 @click.command("transfer-leader")
@@ -31,7 +31,4 @@ def transfer_leader(shard: int, to: str | None, target: Target, output: str) -> 
         if to is not None:
             request.target_node = find_node(cluster, to).node
         description = admin.send(request).description
-    if output == JSON:
-        write_json("leader-transfer", {"shard": shard, "description": description})
-    else:
-        click.echo(description)
+    show(output, "leader-transfer", {"shard": shard, "description": description}, description)

@@ -11,11 +11,12 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import losses
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient, AdminRequest, Response
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
-from raftcache.cli.toolkit.output import JSON, format_bytes, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import as_document, format_bytes, note, output_option, show
 from raftcache.cli.transfer.convert import convert_namespace
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
@@ -195,30 +196,22 @@ def list_(target: Target, output: str) -> None:
     raftcache namespace list -o json | jq '.namespaces[] | {name, hits, misses}'
     """
     documents = _fetch_documents("", target)
-    if output == JSON:
-        write_json("namespaces", {"namespaces": documents})
-    else:
-        click.echo(_overview_table(documents))
+    show(output, "namespaces", {"namespaces": documents}, _overview_table(documents))
 
 
-@namespace.command()
+@namespace.command("show")
 @click.argument("name")
 @target_options
 @output_option
-def show(name: str, target: Target, output: str) -> None:
+def show_(name: str, target: Target, output: str) -> None:
     """Show one namespace, and each shard's share of it.
 
     \b
     raftcache namespace show sessions
     """
     (document,) = _fetch_documents(name or "default", target)
-    if output == JSON:
-        write_json("namespace", document)
-    else:
-        shares = table(
-            ("SHARD", "KEYS", "BYTES"), [(share["shard"], *_usage_cells(share)) for share in document["shares"]]
-        )
-        click.echo(f"{_overview_table([document])}\n\n{shares}")
+    shares = table(("SHARD", "KEYS", "BYTES"), [(share["shard"], *_usage_cells(share)) for share in document["shares"]])
+    show(output, "namespace", document, f"{_overview_table([document])}\n\n{shares}")
 
 
 def _change(request: AdminRequest[Response], target: Target) -> Response:
@@ -230,10 +223,7 @@ def _change(request: AdminRequest[Response], target: Target) -> Response:
 
 def _print_change(name: str, description: str, output: str) -> None:
     """Prints the `description` of a change of the namespace `name`, plain or as JSON."""
-    if output == JSON:
-        write_json("namespace-change", {"name": name, "description": description})
-    else:
-        click.echo(description)
+    show(output, "namespace-change", {"name": name, "description": description}, description)
 
 
 def fetch_namespace(name: str, target: Target) -> admin_pb2.Namespace:
@@ -259,24 +249,15 @@ def _namespace_document(found: admin_pb2.Namespace) -> dict[str, Any]:
     """Returns a namespace's kind, limits, eviction policy, default TTL and statistics, and its usage on each shard, as
     a JSON document. The statistics are None if the user may not see them.
     """
-    return {
-        "name": found.name,
-        "kind": "pinned" if found.HasField("pinned_slot") else "sharded",
-        **_limits(found.settings),
-        "eviction": admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
-        "default_ttl_ms": found.settings.default_ttl_ms or None,
-        **{name: None if found.statistics_hidden else getattr(found, name) for name in COUNTS},
-        "shares": [
-            {"shard": share.shard, "keys": share.keys, "used_bytes": share.used_bytes, **_limits(share)}
-            for share in found.shares
-        ],
-        "silent_shards": list(found.silent_shards),
-    }
-
-
-def _limits(message: Any) -> dict[str, int | None]:
-    """Returns the `bytes_max` and `keys_max` of a protobuf message about a namespace, each None if it is not set."""
-    return {name: getattr(message, name) if message.HasField(name) else None for name in ("bytes_max", "keys_max")}
+    settings = as_document(
+        found.settings,
+        counts=True,
+        nullable=("default_ttl_ms",),
+        kind="pinned" if found.HasField("pinned_slot") else "sharded",
+        eviction=admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
+    )
+    hidden = COUNTS if found.statistics_hidden else ()
+    return as_document(found, counts=True, nullable=hidden, omit=("settings", "version")) | settings
 
 
 def _overview_table(documents: list[dict[str, Any]]) -> str:
@@ -287,7 +268,7 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
         counts = [HIDDEN if each[name] is None else each[name] for name in COUNTS[2:]]
         rows.append((each["name"], each["kind"], *_usage_cells(each), each["eviction"], ttl, *counts))
     headings = ("NAME", "KIND", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
-    return table(headings, rows, right=frozenset(range(6, 10)))
+    return table(headings, rows, right=headings[6:])
 
 
 def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:

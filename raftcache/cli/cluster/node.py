@@ -13,7 +13,7 @@ from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm, target_options, with_default_timeout, yes_option
-from raftcache.cli.toolkit.output import JSON, output_option, write_json
+from raftcache.cli.toolkit.output import as_document, output_option, show
 
 JOIN_SECONDS = 60.0
 """The default timeout of `join` and `replace`. It covers two RPCs, a change of the cluster metadata, and the 20 s that
@@ -53,10 +53,7 @@ def list_(wide: bool, target: Target, output: str) -> None:
     """
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = without_closed_shards(admin.cluster())
-    if output == JSON:
-        write_json("nodes", {"nodes": [node_document(each) for each in cluster.nodes]})
-    else:
-        click.echo(nodes_text(cluster, wide=wide))
+    show(output, "nodes", {"nodes": [node_document(each) for each in cluster.nodes]}, nodes_text(cluster, wide=wide))
 
 
 @node.command()
@@ -79,12 +76,7 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     with translate_errors(writes=True), AdminClient(with_default_timeout(ctx, target, JOIN_SECONDS)) as admin:
         request = admin_pb2.JoinNodeRequest(peer_address=peer_address)
         joined = admin.retry_during_startup(lambda: admin.send(request))
-    if output == JSON:
-        write_json(
-            "node-join", {"node": str(joined.node), "peer_address": peer_address, "description": joined.description}
-        )
-    else:
-        click.echo(joined.description)
+    show(output, "node-join", as_document(joined, peer_address=peer_address), joined.description)
 
 
 @node.command()
@@ -264,8 +256,6 @@ def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
         found = sorted(find_nodes(admin.cluster(), name), key=lambda each: -each.replicas)
         requests = [admin_pb2.RemoveNodeRequest(node=each.node, dry_run=dry_run) for each in found]
         description = "\n".join(admin.send(request).description for request in requests)
-    if output == JSON:
-        ids = [str(each.node) for each in found]
-        write_json("node-remove", {"node": ids[0], "nodes": ids, "dry_run": dry_run, "description": description})
-    else:
-        click.echo(description)
+    ids = [str(each.node) for each in found]
+    document = {"node": ids[0], "nodes": ids, "dry_run": dry_run, "description": description}
+    show(output, "node-remove", document, description)

@@ -9,11 +9,12 @@ from raftcache.cli import losses
 from raftcache.cli.cluster.job_view import wait_for_job
 from raftcache.cli.cluster.jobs import with_wait_timeout
 from raftcache.cli.cluster.status_view import without_closed_shards
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm, target_options, yes_option
-from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
+from raftcache.cli.toolkit.output import JSON, output_option, show
 from raftcache.config.load import section_fields, section_names
 
 
@@ -31,11 +32,11 @@ def cluster() -> None:
     """
 
 
-@cluster.command()
+@cluster.command("show")
 @click.argument("name", required=False)
 @target_options
 @output_option
-def show(name: str | None, target: Target, output: str) -> None:
+def show_(name: str | None, target: Target, output: str) -> None:
     """Show all settings with their defaults, or the value of NAME.
 
     `raftcache help cluster set` explains them.
@@ -51,11 +52,9 @@ def show(name: str | None, target: Target, output: str) -> None:
         hint = "`raftcache cluster show` lists them, and `raftcache config show` those of a node"
         raise CliError(f"the cluster has no setting {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
     rows = [(each, values[each], found.default_settings.get(each)) for each in ([name] if name else sorted(values))]
-    if output == JSON:
-        settings = {each: {"value": value, "default": default} for each, value, default in rows}
-        write_json("cluster-show", {"cluster": str(found.cluster), "settings": settings})
-    else:
-        click.echo(values[name] if name else table(("SETTING", "VALUE", "DEFAULT"), rows))
+    settings = {each: {"value": value, "default": default} for each, value, default in rows}
+    text = values[name] if name else table(("SETTING", "VALUE", "DEFAULT"), rows)
+    show(output, "cluster-show", {"cluster": str(found.cluster), "settings": settings}, text)
 
 
 @cluster.command("set")
@@ -114,11 +113,9 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
         wait_for_job(with_wait_timeout(target), changed.job)
     if wait and name == "replicas":
         _check_count_reached(target, value)
-    if wait and changed.job and output != JSON:
-        click.echo("done")
-    if output == JSON:
-        job = {"jobs": [str(changed.job)]} if changed.job else {}
-        write_json("cluster-set", {"name": name, "value": value, "description": changed.description, **job})
+    job = {"jobs": [str(changed.job)]} if changed.job else {}
+    document = {"name": name, "value": value, "description": changed.description, **job}
+    show(output, "cluster-set", document, "done" if wait and changed.job else None)
 
 
 def _check_count_reached(target: Target, replicas: str) -> None:

@@ -18,7 +18,7 @@ from raftcache.cli.toolkit.options import (
     take_key,
     target_options,
 )
-from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
+from raftcache.cli.toolkit.output import as_document, bytes_document, output_option, show
 
 
 @click.group()
@@ -46,10 +46,8 @@ def list_(wide: bool, target: Target, output: str) -> None:
     """
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
-    if output == JSON:
-        write_json("shards", {"shards": [shard_document(cluster, each) for each in cluster.shards]})
-    else:
-        click.echo(shards_text(cluster, wide=wide))
+    document = {"shards": [shard_document(cluster, each) for each in cluster.shards]}
+    show(output, "shards", document, shards_text(cluster, wide=wide))
 
 
 @shard.command()
@@ -73,11 +71,9 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     found = find_shard(cluster, place.shard)
     names = [node_name(cluster, replica.node) for replica in found.replicas]
     led_by = node_name(cluster, found.leader_node) if found.leader else None
-    if output == JSON:
-        document = {"key": bytes_document(key), "slot": place.slot, "shard": place.shard}
-        write_json("location", {**document, "leader_name": led_by, "replica_names": names})
-    else:
-        click.echo(f"slot {place.slot}, shard {place.shard}, leader {led_by or 'NONE'}, replicas on {', '.join(names)}")
+    document = as_document(place, key=bytes_document(key), leader_name=led_by, replica_names=names)
+    text = f"slot {place.slot}, shard {place.shard}, leader {led_by or 'NONE'}, replicas on {', '.join(names)}"
+    show(output, "location", document, text)
 
 
 @shard.command()

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
 from raftcache.cli.cluster.job_view import job_document, jobs_summary
-from raftcache.cli.terminal import NO_BREAK_SPACE, fitted_table, green, red, wrap, yellow
+from raftcache.cli.terminal import NO_BREAK_SPACE, green, red, table, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import Document, format_bytes, plural
+from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
 from raftcache.labels import LABELS
 
 SHARDS_SHOWN_MAX = 16
@@ -156,7 +156,7 @@ def _nodes_summary(cluster: Cluster) -> str:
         for node in sorted(cluster.nodes, key=lambda each: (len(each.name), each.name))
     ]
     headings = ("NODE", "STATE", "VERSION", "REPLICAS", "LEADS", "ADDRESS", "LABELS")
-    return fitted_table(headings, rows, right=("REPLICAS", "LEADS"), optional=("ADDRESS", "LABELS", "VERSION"))
+    return table(headings, rows, right=("REPLICAS", "LEADS"), optional=("ADDRESS", "LABELS", "VERSION"), fit=True)
 
 
 def _shards_summary(cluster: Cluster) -> str:
@@ -203,7 +203,7 @@ def _shards_table(
     rows = [[record[heading] for heading in headings] for record in records]
     numbers = ("SHARD", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL")
     changes = [wrap(shard.change, prefix=f"shard {shard.shard}: ") for shard in shards if shard.change]
-    return "\n".join([fitted_table(headings, rows, right=numbers, optional=("COMMIT", "TERM"), wide=wide), *changes])
+    return "\n".join([table(headings, rows, right=numbers, optional=("COMMIT", "TERM"), fit=not wide), *changes])
 
 
 def needs_attention(shard: admin_pb2.Shard) -> bool:
@@ -243,7 +243,7 @@ def nodes_text(cluster: Cluster, *, wide: bool) -> str:
     ]
     headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS", "LABELS")
     optional = ("PEERS", "CATALOG", "VERSION", "CLIENTS", "LABELS")
-    return fitted_table(headings, rows, right=("REPLICAS", "LEADS"), optional=optional, wide=wide)
+    return table(headings, rows, right=("REPLICAS", "LEADS"), optional=optional, fit=not wide)
 
 
 def _state_text(node: admin_pb2.Node) -> str:
@@ -290,69 +290,31 @@ def _replica_text(name: str, replica: admin_pb2.Replica) -> str:
 
 def status_document(cluster: Cluster) -> Document:
     """Returns the output of `raftcache status -o json`."""
-    return {
-        "cluster": str(cluster.cluster),
-        "epoch": str(cluster.epoch),
-        "healthy": cluster.healthy,
-        "failure_tolerance": cluster.failure_tolerance,
-        "feature_level": cluster.feature_level,
-        "access_control": cluster.auth_enabled,
-        "settings": dict(sorted(cluster.settings.items())),
-        "problems": list(cluster.problems),
-        "notices": list(cluster.notices),
-        "findings": [finding_document(finding) for finding in cluster.findings],
-        "nodes": [node_document(node) for node in cluster.nodes],
-        "shards": [shard_document(cluster, shard) for shard in cluster.shards],
-        "jobs": [job_document(job) for job in cluster.jobs],
-    }
+    return as_document(
+        cluster,
+        omit=("auth_enabled", "default_settings"),
+        access_control=cluster.auth_enabled,
+        findings=[finding_document(finding) for finding in cluster.findings],
+        nodes=[node_document(node) for node in cluster.nodes],
+        shards=[shard_document(cluster, shard) for shard in cluster.shards],
+        jobs=[job_document(job) for job in cluster.jobs],
+    )
 
 
 def node_document(node: admin_pb2.Node) -> Document:
     """Returns a node's status as a JSON document."""
-    return {
-        "node": str(node.node),
-        "name": node.name,
-        "alive": node.alive,
-        "state": node.state or "active",
-        **{label: getattr(node, label) or None for label in LABELS},
-        "version": node.version,
-        "build": node.build or None,
-        "feature_level": node.feature_level,
-        "replicas": node.replicas,
-        "leaders": node.leaders,
-        "catalog_voter": node.catalog_voter,
-        "client_address": node.client_address,
-        "peer_address": node.peer_address,
-        "admin_address": node.admin_address,
-    }
+    started = format_timestamp(node.started_ms) if node.started_ms else None
+    return as_document(
+        node, nullable=(*LABELS, "build"), omit=("started_ms",), state=node.state or "active", started=started
+    )
 
 
 def shard_document(cluster: Cluster, shard: admin_pb2.Shard) -> Document:
     """Returns the status of a shard and its replicas as a JSON document."""
-    return {
-        "shard": shard.shard,
-        "ranges": [[pair.lo, pair.hi] for pair in shard.ranges],
-        "leader": str(shard.leader) if shard.leader else None,
-        "leader_node": str(shard.leader_node) if shard.leader_node else None,
-        "leader_name": node_name(cluster, shard.leader_node) if shard.leader_node else None,
-        "term": str(shard.term),
-        "commit_index": str(shard.commit_index),
-        "applied_index": str(shard.applied_index),
-        "keys": str(shard.keys) if shard.HasField("keys") else None,
-        "state_bytes": str(shard.state_bytes) if shard.HasField("state_bytes") else None,
-        "closed": shard.closed,
-        "failure_tolerance": shard.failure_tolerance,
-        "change": shard.change or None,
-        "replicas": [
-            {
-                "replica": str(replica.replica),
-                "node": str(replica.node),
-                "name": node_name(cluster, replica.node),
-                "membership": replica.membership,
-                "role": replica.role,
-                "match_index": str(replica.match_index),
-                "lag_entries": str(replica.lag_entries) if replica.HasField("lag_entries") else None,
-            }
-            for replica in shard.replicas
-        ],
-    }
+    return as_document(
+        shard,
+        nullable=("leader", "leader_node", "change"),
+        ranges=[[pair.lo, pair.hi] for pair in shard.ranges],
+        leader_name=node_name(cluster, shard.leader_node) if shard.leader_node else None,
+        replicas=[as_document(replica, name=node_name(cluster, replica.node)) for replica in shard.replicas],
+    )

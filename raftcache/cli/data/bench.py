@@ -23,11 +23,12 @@ import click
 from raftcache.cli import losses
 from raftcache.cli.cluster.namespace import fetch_namespace
 from raftcache.cli.data.latencies import LatencyHistogram
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm, duration, keys_options, size, yes_option
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
+from raftcache.cli.toolkit.output import Document, note, output_option, plural, show
 from raftcache.client import AsyncClient
 from raftcache.client.model import ops
 from raftcache.client.model.options import Routing
@@ -139,10 +140,7 @@ def bench(
         size_bytes = keys * (record_bytes + min(record_bytes, 4096))
         confirm(losses.of_writes(fetch_namespace(target.namespace, target), keys=keys, size_bytes=size_bytes), yes=yes)
         measured = asyncio.run(_run(load, target, routing, keep=keep))
-    if output == JSON:
-        write_json("bench", report_document(load, measured))
-    else:
-        click.echo(report_text(load, measured))
+    show(output, "bench", report_document(load, measured), report_text(load, measured))
     if measured.errors:
         sys.exit(ExitCode.FAILURE)
 
@@ -281,7 +279,7 @@ def report_text(load: BenchWorkload, measured: BenchResult) -> str:
         document = _latency_document(latencies, measured)
         rows.append((name, document["operations"], *(f"{document[key]:.1f}" for key in _COLUMNS)))
     headings = ("", "OPERATIONS", "PER SECOND", "P50 MS", "P99 MS", "P99.9 MS", "MAX MS")
-    lines = [table(headings, rows, right=frozenset(range(1, 7)))]
+    lines = [table(headings, rows, right=headings[1:])]
     errors = sum(measured.errors.values())
     lines.append(f"errors: {errors}" + "".join(f"\n  {reason}: {n}" for reason, n in sorted(measured.errors.items())))
     return "\n".join(lines)

@@ -42,6 +42,7 @@ from raftcache.cli.toolkit.output import (
     note,
     output_option,
     printable,
+    show,
     write_json,
     write_value,
 )
@@ -289,10 +290,7 @@ def _append(key: bytes, value: bytes, expiry: dict[str, Any], target: Target, ou
     """Adds `value` to the end of the key's value, and prints the new length."""
     with translate_errors(writes=True), open_client(target) as client:
         length = client.append(key, value, **expiry)
-    if output == JSON:
-        write_json("append", {"key": bytes_document(key), "length": length})
-    else:
-        click.echo(str(length))
+    show(output, "append", {"key": bytes_document(key), "length": length}, str(length))
 
 
 def write_key(key: bytes, target: Target, output: str, write: Callable[[Client], PutResult | CasResult]) -> None:
@@ -307,11 +305,9 @@ def write_key(key: bytes, target: Target, output: str, write: Callable[[Client],
             raise _condition_failed("put", key, error.current, output) from error
     if isinstance(result, CasResult) and not result.succeeded:
         raise _condition_failed("put", key, result.current, output)
-    if output == JSON:
-        document = {"key": bytes_document(key), "succeeded": True}
-        write_json("put", {**document, "shard": result.shard, "revision": str(result.revision)})
-    else:
-        click.echo(f"ok (shard {result.shard}, revision {result.revision})")
+    document = {"key": bytes_document(key), "succeeded": True}
+    text = f"ok (shard {result.shard}, revision {result.revision})"
+    show(output, "put", {**document, "shard": result.shard, "revision": str(result.revision)}, text)
 
 
 def take_value(left: list[str], file: Path | None) -> bytes:
@@ -411,11 +407,9 @@ def delete(
                 raise _condition_failed("delete", key, error.current, output) from error
             if not result.deleted:
                 missing.append(key)
-            if output == JSON:
-                document = {"key": bytes_document(key), "succeeded": True, "deleted": result.deleted}
-                write_json("delete", {**document, "shard": result.shard, "revision": str(result.revision)})
-            elif result.deleted:
-                click.echo(f"deleted (shard {result.shard}, revision {result.revision})")
+            document = {"key": bytes_document(key), "succeeded": True, "deleted": result.deleted}
+            text = f"deleted (shard {result.shard}, revision {result.revision})" if result.deleted else None
+            show(output, "delete", {**document, "shard": result.shard, "revision": str(result.revision)}, text)
     if missing and not ignore_missing:
         raise keys_not_found(missing, redis_hint(target))
     if missing and output != JSON:
@@ -469,7 +463,4 @@ def incr(
             number = client.incr(key, by, initial=initial, minimum=minimum, maximum=maximum, **expiry)
         except ConditionFailed as error:
             raise _condition_failed("number", key, error.current, output) from error
-    if output == JSON:
-        write_json("number", {"key": bytes_document(key), "value": str(number)})
-    else:
-        click.echo(str(number))
+    show(output, "number", {"key": bytes_document(key), "value": str(number)}, str(number))

@@ -11,7 +11,7 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, duration, keys_options, target_options
-from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
+from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import RENEWALS_PER_TTL
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 
@@ -83,11 +83,11 @@ def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
                 time.sleep(ttl / RENEWALS_PER_TTL)
 
 
-@lease.command()
+@lease.command("show")
 @lease_argument
 @target_options
 @output_option
-def show(number: int, target: Target, output: str) -> None:
+def show_(number: int, target: Target, output: str) -> None:
     """Show a lease's remaining time and keys. Exit code 3: it is gone.
 
     \b
@@ -97,11 +97,9 @@ def show(number: int, target: Target, output: str) -> None:
         info = client.lease_info(number)
     if info is None:
         raise _lease_not_found(number)
-    if output == JSON:
-        times = {"ttl_seconds": info.ttl, "granted_ttl_seconds": info.granted_ttl}
-        write_json("lease", {"lease": str(number), **times, "keys": [bytes_document(key) for key in info.keys]})
-    else:
-        click.echo("\n".join([f"{info.ttl:.1f}s of {info.granted_ttl:.1f}s left", *map(printable, info.keys)]))
+    times = {"ttl_seconds": info.ttl, "granted_ttl_seconds": info.granted_ttl}
+    text = "\n".join([f"{info.ttl:.1f}s of {info.granted_ttl:.1f}s left", *map(printable, info.keys)])
+    show(output, "lease", {"lease": str(number), **times, "keys": [bytes_document(key) for key in info.keys]}, text)
 
 
 @lease.command()
@@ -124,10 +122,7 @@ def _print_result(name: str, number: int, output: str, text: str = "ok") -> None
     """Prints the outcome of a command on the lease with the id `number`: `text`, or a JSON document of the schema
     `name` with that id.
     """
-    if output == JSON:
-        write_json(name, {"lease": str(number)})
-    else:
-        click.echo(text)
+    show(output, name, {"lease": str(number)}, text)
 
 
 def _lease_not_found(number: int) -> CliError:

@@ -20,7 +20,7 @@ from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, TextCommand, duration, keys_options
-from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
+from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import Lock
 from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.client.model.errors import LockHeld, LockLost
@@ -113,11 +113,9 @@ def _print_holder(name: str, holder: Holder | None, output: str) -> None:
     """Prints who holds the lock `name`, as text or JSON. Raises: `CliError` (exit code 3) if nobody does."""
     if holder is None:
         raise CliError(f"nobody holds the lock {name}", code=ExitCode.NOT_FOUND)
-    if output == JSON:
-        numbers = {"token": str(holder.token), "lease": str(holder.lease)}
-        write_json("lock", {"value": bytes_document(holder.value), **numbers, "waiting": holder.waiting})
-    else:
-        click.echo(_describe_holder(holder))
+    numbers = {"token": str(holder.token), "lease": str(holder.lease)}
+    document = {"value": bytes_document(holder.value), **numbers, "waiting": holder.waiting}
+    show(output, "lock", document, _describe_holder(holder))
 
 
 def _describe_holder(holder: Holder) -> str:

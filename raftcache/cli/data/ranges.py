@@ -7,7 +7,7 @@ import click
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, confirm
-from raftcache.cli.toolkit.output import JSON, plural, write_json
+from raftcache.cli.toolkit.output import plural, show
 from raftcache.errors import PermissionDenied
 
 
@@ -41,10 +41,7 @@ def delete_range(
             )
         finally:
             _status_line("")
-    if output == JSON:
-        write_json("delete-range", {"deleted": str(deleted)})
-    else:
-        click.echo(f"deleted {plural(deleted, 'key')}")
+    show(output, "delete-range", {"deleted": str(deleted)}, f"deleted {plural(deleted, 'key')}")
 
 
 def _status_line(text: str) -> None:

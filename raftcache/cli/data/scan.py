@@ -10,7 +10,15 @@ from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, write_json
+from raftcache.cli.toolkit.output import (
+    JSON,
+    bytes_document,
+    note,
+    output_is_unicode,
+    output_option,
+    printable,
+    show,
+)
 from raftcache.client import Entry
 from raftcache.client.model.options import Consistency
 
@@ -93,20 +101,15 @@ def _print_random_key(target: Target, output: str) -> None:
     """Prints a random key of the namespace. Raises: `CliError` if it is empty."""
     with translate_errors(writes=False), open_client(target) as client:
         key = client.random_key()
-    if output == JSON:
-        write_json("random-key", {"key": None if key is None else bytes_document(key)})
-    elif key is not None:
-        click.echo(printable(key))
+    document = {"key": None if key is None else bytes_document(key)}
+    show(output, "random-key", document, printable(key) if key is not None else None)
     if key is None:
         raise CliError("there are no keys", code=ExitCode.NOT_FOUND)
 
 
 def _print_count(count: int, output: str) -> None:
     """Prints the number of keys that a scan has counted, plain or as JSON."""
-    if output == JSON:
-        write_json("count", {"count": str(count)})
-    else:
-        click.echo(str(count))
+    show(output, "count", {"count": str(count)}, str(count))
 
 
 def _print_entries(entries: Iterable[Entry], limit: int, keys_only: bool, output: str) -> int:
@@ -125,7 +128,7 @@ def _print_entries(entries: Iterable[Entry], limit: int, keys_only: bool, output
             assert document is not None
             if keys_only:
                 document.pop("value", None)
-            click.echo((", " if shown else "") + json.dumps(document, ensure_ascii=False), nl=False)
+            click.echo((", " if shown else "") + json.dumps(document, ensure_ascii=not output_is_unicode()), nl=False)
         else:
             # A tab, not columns that line up: they cannot before the last key is known.
             click.echo(printable(entry.key) + ("" if keys_only else f"\t{printable_value(entry)}"))

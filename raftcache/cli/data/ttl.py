@@ -15,7 +15,7 @@ from raftcache.cli.toolkit.options import (
     keys_options,
     take_key,
 )
-from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
+from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, show, write_json
 from raftcache.cli.toolkit.ttl_options import parse_ttl, sliding_option
 
 
@@ -69,9 +69,6 @@ def _touch(key: bytes, new: float | datetime, target: Target, output: str, *, sl
     """
     with translate_errors(writes=True), open_client(target) as client:
         found = client.touch(key, new, sliding=sliding)
-    if output == JSON:
-        write_json("touch", {"key": bytes_document(key), "found": found})
-    elif found:
-        click.echo("ok")
+    show(output, "touch", {"key": bytes_document(key), "found": found}, "ok" if found else None)
     if not found:
         raise keys_not_found([key], redis_hint(target))

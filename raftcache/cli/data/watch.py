@@ -8,7 +8,7 @@ from raftcache.cli.data.keys import entry_document, printable_value
 from raftcache.cli.toolkit.connect import complete_key, require_cluster
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, write_json
+from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, show, write_json
 from raftcache.client.model.results import EventKind
 from raftcache.client.sync_client import Client
 from raftcache.client.watch import Event
@@ -83,10 +83,7 @@ def watch(
 
 def _print_position(position: str, output: str) -> None:
     """Prints the token from which a later watch can resume, plain or as JSON."""
-    if output == JSON:
-        write_json("position", {"position": position})
-    else:
-        click.echo(position)
+    show(output, "position", {"position": position}, position)
 
 
 def _print_event_line(event: Event) -> None:

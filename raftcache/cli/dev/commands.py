@@ -25,10 +25,11 @@ import click
 from raftcache.catalog.settings import parse_replica_count
 from raftcache.cli.dev import logs as dev_logs
 from raftcache.cli.dev.lock import locked
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import ADMIN_USER, DEFAULT_TAG, DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, note, output_option, plural, table, write_json
+from raftcache.cli.toolkit.output import JSON, note, output_option, plural, show, write_json
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
 from raftcache.config.load import load, parse_assignment
 from raftcache.errors import InvalidRequest
@@ -503,7 +504,7 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
         watched = "in the foreground" if _is_in_foreground(cluster) else "detached"
         click.echo(f"{cluster.tag}: {plural(cluster.shards, 'shard')}, {watched}, data {kept} in {cluster.directory}")
         rows = [(node.name, node.state, _pid_text(node), *_addresses(node).values()) for node in cluster.nodes]
-        click.echo(table(("NODE", "STATE", "PID", *_addresses(cluster.nodes[0])), rows, right=frozenset({2})))
+        click.echo(table(("NODE", "STATE", "PID", *_addresses(cluster.nodes[0])), rows, right=("PID",)))
 
 
 def _is_in_foreground(cluster: DevCluster) -> bool:
@@ -688,10 +689,7 @@ def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
             dev_cluster.spawn(cluster, node)
         dev_cluster.wait_ready(cluster, dead)
         said += [f"started {node.name} (process {_pid_text(node)})" for node in dead]
-    if output == JSON:
-        write_json("dev-cluster", _cluster_document(cluster))
-    else:
-        click.echo("\n".join(said or ["all nodes run already"]))
+    show(output, "dev-cluster", _cluster_document(cluster), "\n".join(said or ["all nodes run already"]))
 
 
 def _require_directory(cluster: DevCluster) -> None:

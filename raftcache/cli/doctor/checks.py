@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raftcache.cli.terminal import fitted_table, green, red, yellow
+from raftcache.cli.terminal import green, red, table, yellow
 from raftcache.cli.toolkit.output import format_timestamp
 from raftcache.config.quantities import MIB
 from raftcache.telemetry.facts import NodeFacts
@@ -98,7 +98,7 @@ def report_text(results: list[CheckResult]) -> str:
         rows.append((result.check, verdicts[result.verdict], details))
         if result.advice:
             rows.append(("", "", f"to do: {result.advice}"))
-    return fitted_table(("CHECK", "RESULT", "DETAILS"), rows)
+    return table(("CHECK", "RESULT", "DETAILS"), rows, fit=True)
 
 
 def _join_names(names: list[str]) -> str:

@@ -12,7 +12,7 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, output_option, write_json
+from raftcache.cli.toolkit.output import output_option, show
 
 
 @click.command()
@@ -43,9 +43,6 @@ def doctor(
         with translate_errors(writes=False), AdminClient(target) as admin:
             results = check_cluster(admin, admin.cluster())
     passed = {result.verdict for result in results} <= ({OK} if strict else {OK, WARNING})
-    if output == JSON:
-        write_json("doctor", {"ok": passed, "results": [asdict(result) for result in results]})
-    else:
-        click.echo(report_text(results))
+    show(output, "doctor", {"ok": passed, "results": [asdict(result) for result in results]}, report_text(results))
     if not passed:
         sys.exit(ExitCode.UNHEALTHY)

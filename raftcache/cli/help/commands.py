@@ -6,8 +6,8 @@ import platform
 import click
 
 from raftcache.cli.suggestions import find_command, subcommand_names, suggestion
-from raftcache.cli.terminal import WIDTH, encodable, output_width
-from raftcache.cli.toolkit.output import JSON, output_option, table, write_json
+from raftcache.cli.terminal import WIDTH, output_width, table
+from raftcache.cli.toolkit.output import output_option, show
 from raftcache.version import BUILD, VERSION
 
 
@@ -45,7 +45,7 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
         click.echo(table(("TOPIC", "TITLE"), [(name, page_title(page)) for name, page in topics.items()]))
     elif page := topics.get("/".join(words)):
         usage = f"{command.get_help()}\n\n" if command else ""
-        click.echo_via_pager(encodable(usage + page_text(page, min(output_width(), WIDTH))))
+        click.echo_via_pager(usage + page_text(page, min(output_width(), WIDTH)))
     elif command:
         click.echo(command.get_help())
     else:
@@ -64,7 +64,5 @@ def version(output: str) -> None:
     \b
     raftcache debug version -o json | jq -r .version
     """
-    if output == JSON:
-        write_json("version", {"version": VERSION, "build": BUILD, "python": platform.python_version()})
-    else:
-        click.echo(f"raftcache, version {VERSION} ({BUILD})")
+    document = {"version": VERSION, "build": BUILD, "python": platform.python_version()}
+    show(output, "version", document, f"raftcache, version {VERSION} ({BUILD})")

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.output import JSON, output_option, write_json
+from raftcache.cli.toolkit.output import output_option, show
 
 if TYPE_CHECKING:
     from raftcache.server.system.dev_ca import IssuedCertificate
@@ -100,17 +100,11 @@ def client(name: str, directory: Path, days: int | None, force: bool, output: st
 
 def _print_certificate(issued: "IssuedCertificate", output: str) -> None:
     """Prints the paths of a new certificate and its key, and when it expires, as text or JSON."""
-    if output == JSON:
-        write_json(
-            "certificate",
-            {
-                "certificate": str(issued.certificate),
-                "key": str(issued.key),
-                "authority": str(issued.authority),
-                "expires": issued.expires.isoformat(),
-            },
-        )
-        return
-    click.echo(f"certificate  {issued.certificate}")
-    click.echo(f"key          {issued.key}")
-    click.echo(f"valid until  {issued.expires:%Y-%m-%d}")
+    document = {
+        "certificate": str(issued.certificate),
+        "key": str(issued.key),
+        "authority": str(issued.authority),
+        "expires": issued.expires.isoformat(),
+    }
+    text = f"certificate  {issued.certificate}\nkey          {issued.key}\nvalid until  {issued.expires:%Y-%m-%d}"
+    show(output, "certificate", document, text)

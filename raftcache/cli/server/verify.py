@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+from raftcache.cli.toolkit.output import Document, output_option, show
 
 if TYPE_CHECKING:
     from raftcache.server.offline.verify import DataDirectoryCheck
@@ -44,14 +45,10 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
     from raftcache.server.system.process_count import node_directories
 
     nodes = {path: DataDirectoryCheck(path) for path in node_directories(directory.rstrip("/")).values()}
-    if output == JSON:
-        write_json("verify", _report_document(list(nodes.values())))
-    else:
-        texts = [
-            f"{path}:\n{_report_text(found)}" if len(nodes) > 1 else _report_text(found)
-            for path, found in nodes.items()
-        ]
-        click.echo("\n\n".join(texts))
+    texts = [
+        f"{path}:\n{_report_text(found)}" if len(nodes) > 1 else _report_text(found) for path, found in nodes.items()
+    ]
+    show(output, "verify", _report_document(list(nodes.values())), "\n\n".join(texts))
     ctx.exit(ExitCode.UNHEALTHY if any(found.verdict for found in nodes.values()) else ExitCode.OK)
 
 

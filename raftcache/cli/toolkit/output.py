@@ -2,7 +2,6 @@
 
 Rules of this file:
 - Results go to standard output. Progress, notes and errors go to standard error.
-- A table has headings in capitals, aligned columns and no borders, so that grep and awk work on it.
 - JSON output is one object with a `schema`, such as `raftcache.status/v1`. Within a version, fields are only added.
   Integers that may exceed 53 bits (ids, revisions, indexes, terms, users' numbers) are *strings*, because jq and
   JavaScript would round them.
@@ -14,13 +13,16 @@ Rules of this file:
 import base64
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, MutableSequence
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from raftcache.cli.toolkit.exits import CliError
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
 
 TABLE, JSON = "table", "json"
 
@@ -40,9 +42,64 @@ def output_option(function: Decorated) -> Decorated:
     )(function)
 
 
+def show(output: str, schema: str, document: Document, text: str | None) -> None:
+    """Prints a command's result in the format `output`: `document` as JSON, or else `text` unless that is None."""
+    if output == JSON:
+        write_json(schema, document)
+    elif text is not None:
+        click.echo(text)
+
+
 def write_json(schema: str, document: Document) -> None:
     """Prints `document` as one line of JSON, whose first field is `"schema": "raftcache.<schema>/v1"`."""
-    click.echo(json.dumps({"schema": f"raftcache.{schema}/v1", **document}, ensure_ascii=False))
+    click.echo(json.dumps({"schema": f"raftcache.{schema}/v1", **document}, ensure_ascii=not output_is_unicode()))
+
+
+def output_is_unicode() -> bool:
+    """Returns whether standard output can encode every character. If not, it prints a question mark for those that it
+    lacks, so data must be escaped.
+    """
+    return (getattr(sys.stdout, "encoding", None) or "utf-8").lower().startswith("utf")
+
+
+def as_document(
+    message: "Message",
+    /,
+    *,
+    nullable: tuple[str, ...] = (),
+    omit: tuple[str, ...] = (),
+    counts: bool = False,
+    **given: object,
+) -> Document:
+    """Returns a protobuf message as JSON: all its fields except those in `omit`, replaced or extended by `given`.
+
+    An optional field that is unset is None, and so is a field in `nullable` that is 0 or empty. Integers of 64 bits are
+    strings, unless `counts` says that those of this message stay below 2**53. A field of bytes must be given or omitted,
+    because secrets have that type.
+    """
+    document: Document = {}
+    for field in message.DESCRIPTOR.fields:
+        name, value = field.name, getattr(message, field.name)
+        if name in omit:
+            continue
+        if name in given or (field.has_presence and not message.HasField(name)) or (name in nullable and not value):
+            document[name] = None
+        else:
+            document[name] = _json_value(field, value, counts=counts)
+    return document | given
+
+
+def _json_value(field: Any, value: Any, *, counts: bool) -> object:
+    """Returns the value of a protobuf field, or one of its elements, as JSON. `field` is its descriptor."""
+    assert field.type != field.TYPE_BYTES, f"{field.full_name} may hold a secret"
+    if isinstance(value, Mapping):
+        values = field.message_type.fields_by_name["value"]
+        return {key: _json_value(values, value[key], counts=counts) for key in sorted(value)}
+    if isinstance(value, MutableSequence):
+        return [_json_value(field, each, counts=counts) for each in value]
+    if field.message_type is not None:
+        return as_document(value, counts=counts)
+    return str(value) if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64) and not counts else value
 
 
 def note(text: str) -> None:
@@ -53,22 +110,6 @@ def note(text: str) -> None:
 def plural(count: int, noun: str) -> str:
     """Returns a count with its noun in the right number, as in `1 key` or `2,000 keys`."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def table(headings: Sequence[str], rows: Sequence[Sequence[object]], *, right: frozenset[int] = frozenset()) -> str:
-    """Returns the rows as aligned columns below their headings. The columns whose indexes are in `right` are aligned to
-    the right.
-    """
-    cells = [[str(heading) for heading in headings], *([str(cell) for cell in row] for row in rows)]
-    widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
-    lines = []
-    for row in cells:
-        parts = [
-            cell.rjust(width) if column in right else cell.ljust(width)
-            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ]
-        lines.append("  ".join(parts).rstrip())
-    return "\n".join(lines)
 
 
 def bytes_document(data: bytes) -> dict[str, str]:
@@ -86,7 +127,7 @@ def printable(data: bytes, *, lines: bool = False) -> str:
     If anything is escaped, backslashes are doubled, so that the result is unambiguous.
     """
     try:
-        text = data.decode()
+        text = data.decode("utf-8" if output_is_unicode() else "ascii")
     except UnicodeDecodeError:
         return "".join(_escape_byte(byte) for byte in data)
     if all(character.isprintable() or (lines and character in "\n\t") for character in text):

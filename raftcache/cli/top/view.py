@@ -2,14 +2,13 @@
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster, node_name, short_names, verdict_text
-from raftcache.cli.terminal import fitted_table, red, wrap, yellow
-from raftcache.cli.toolkit.output import Document, format_bytes, format_timestamp
+from raftcache.cli.terminal import red, table, wrap, yellow
+from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp
 
 ROWS_MAX = 10
 """The most namespaces, and the most shards, that the tables list. JSON has all of them."""
 FRAME_LINES = 9
 """The lines of a screen that hold no row: two of summary, a gap and the headings of three tables, and the cursor's."""
-_NODE_FIGURES = ("operations_per_second", "errors_per_second", "cpu_cores", "connections")
 _LATENCIES = ("request_p50_ms", "request_p99_ms", "fsync_p99_ms")
 _NAMESPACE_RATES = ("hits_per_second", "misses_per_second", "evictions_per_second", "expirations_per_second")
 
@@ -34,7 +33,7 @@ def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int)
         "hit_ratio": _hit_ratio(*namespaces),
         "nodes": [_node_document(node, reports.get(node.node)) for node in nodes],
         "namespaces": [
-            {"name": each.name, "hit_ratio": _hit_ratio(each)}
+            as_document(each, hit_ratio=_hit_ratio(each))
             | {name: round(getattr(each, name), 2) for name in _NAMESPACE_RATES}
             for each in namespaces
         ],
@@ -53,12 +52,8 @@ def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int)
 
 def _node_document(node: admin_pb2.Node, rates: admin_pb2.NodeRates | None) -> Document:
     """Returns a node's load as a JSON document. `rates` is None if the node is down or has just started."""
-    known = {field.name: value for field, value in rates.ListFields()} if rates else {}
-    return (
-        {"node": str(node.node), "name": node.name, "alive": node.alive, "leaders": node.leaders}
-        | {name: getattr(rates, name) if rates else None for name in _NODE_FIGURES}
-        | {name: known.get(name) for name in _LATENCIES}
-    )
+    figures = as_document(rates) if rates else dict.fromkeys(admin_pb2.NodeRates.DESCRIPTOR.fields_by_name)
+    return figures | {"node": str(node.node), "name": node.name, "alive": node.alive, "leaders": node.leaders}
 
 
 def _hit_ratio(*namespaces: admin_pb2.NamespaceRates) -> float | None:
@@ -105,7 +100,7 @@ def _nodes_table(nodes: list[Document], count: int, names: dict[int, str]) -> st
     ]
     numbers = ("OPS/S", "ERRORS/S", "P50", "P99", "FSYNC P99", "CPU", "CLIENTS", "LEADS")
     headings = (_heading("NODE", count, nodes), "STATE", *numbers)
-    return fitted_table(headings, rows, right=numbers, optional=("LEADS", "P50", "FSYNC P99", "CLIENTS"))
+    return table(headings, rows, right=numbers, optional=("LEADS", "P50", "FSYNC P99", "CLIENTS"), fit=True)
 
 
 def _namespaces_table(namespaces: list[Document], count: int) -> str:
@@ -115,7 +110,7 @@ def _namespaces_table(namespaces: list[Document], count: int) -> str:
         for each in namespaces[:count]
     ]
     numbers = ("HIT RATIO", "HITS/S", "MISSES/S", "EVICTED/S", "EXPIRED/S")
-    return fitted_table((_heading("NAMESPACE", count, namespaces), *numbers), rows, right=numbers)
+    return table((_heading("NAMESPACE", count, namespaces), *numbers), rows, right=numbers, fit=True)
 
 
 def _shards_table(shards: list[Document], count: int) -> str:
@@ -133,8 +128,8 @@ def _shards_table(shards: list[Document], count: int) -> str:
         for each in shards[:count]
     ]
     numbers = ("REQUESTS/S", "SHARE", "KEYS", "SIZE")
-    return fitted_table(
-        (_heading("SHARD", count, shards), *numbers, "LEADER"), rows, right=numbers, optional=("LEADER",)
+    return table(
+        (_heading("SHARD", count, shards), *numbers, "LEADER"), rows, right=numbers, optional=("LEADER",), fit=True
     )
 
 

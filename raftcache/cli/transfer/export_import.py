@@ -12,7 +12,7 @@ from raftcache.cli.toolkit.connect import open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes, yes_option
-from raftcache.cli.toolkit.output import JSON, note, output_option, plural, printable, write_json
+from raftcache.cli.toolkit.output import note, output_option, plural, printable, show
 from raftcache.cli.transfer.databases import (
     check_no_evictions,
     eviction_count,
@@ -123,11 +123,9 @@ def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) ->
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
             note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")
     imported, expired = importer.imported, importer.expired
-    if output == JSON:
-        write_json("import", {"imported": str(imported), "expired": str(expired), "namespace": namespace})
-    else:
-        skipped = f"; skipped {plural(expired, 'expired key')}" if expired else ""
-        click.echo(f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
+    skipped = f"; skipped {plural(expired, 'expired key')}" if expired else ""
+    document = {"imported": str(imported), "expired": str(expired), "namespace": namespace}
+    show(output, "import", document, f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
     check_no_evictions(target, evicted_before)
     changed.raise_if_any()
 

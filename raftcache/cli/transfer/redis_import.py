@@ -17,14 +17,12 @@ from collections import Counter
 from dataclasses import asdict, dataclass, replace
 from itertools import compress
 
-import click
-
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import JSON, note, plural, write_json
+from raftcache.cli.toolkit.output import note, plural, show
 from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
 from raftcache.cli.transfer.databases import check_no_evictions, eviction_count, prepare_namespace
@@ -119,14 +117,13 @@ def _report_result(counts: ImportCounts, others: dict[int, int] | None, namespac
     """Prints the summary of an import from Redis into `namespace`, in the format `output`. `others` has the number of
     keys in each other Redis database, or is None if unknown.
     """
-    if output == JSON:
-        left = None if others is None else {str(number): str(size) for number, size in others.items()}
-        write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})
-    else:
-        click.echo(
-            f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
-            f"skipped {plural(counts.other_types, 'key')} of other types and {plural(counts.expired, 'expired key')}"
-        )
+    left = None if others is None else {str(number): str(size) for number, size in others.items()}
+    text = (
+        f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
+        f"skipped {plural(counts.other_types, 'key')} of other types and {plural(counts.expired, 'expired key')}"
+    )
+    document = {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left}
+    show(output, "import", document, text)
 
 
 class _RedisCopier:

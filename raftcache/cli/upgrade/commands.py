@@ -4,7 +4,7 @@ import click
 
 from raftcache.cli.toolkit.exits import interrupt_on_termination
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import JSON, Decorated, output_option, write_json
+from raftcache.cli.toolkit.output import Decorated, output_option, show
 from raftcache.cli.upgrade.plan import RollingPlan
 from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older
 
@@ -106,7 +106,4 @@ def _run_or_preview(schema: str, runner: RollingRunner, *, dry_run: bool, output
     # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
     with interrupt_on_termination():
         description = runner.preview() if dry_run else runner.run()
-    if output == JSON:
-        write_json(schema, {"dry_run": dry_run, "description": description})
-    else:
-        click.echo(description)
+    show(output, schema, {"dry_run": dry_run, "description": description}, description)
