@@ -64,7 +64,7 @@ VOLUME /var/lib/raftcache
 # With `serve --processes auto` each node has further ports (docs/operating/cores.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
-# Liveness only: a restart does not help a node without quorum. With tls.admin_cert, let HEALTHCHECK_URL begin with
+# Liveness only: a restart does not help a node without quorum. With tls.cert, let HEALTHCHECK_URL begin with
 # https. The check sends no secret, so it need not verify the certificate.
 HEALTHCHECK --interval=5s --timeout=10s --start-period=60s --retries=3 \
     CMD ["python", "-c", "import os, ssl, urllib.request as u; u.urlopen(os.environ['HEALTHCHECK_URL'], timeout=5, context=ssl._create_unverified_context())"]

@@ -46,9 +46,7 @@ services:
     hostname: n1
     environment:
       <<: *settings
-      RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n1:7400
-      RAFTCACHE_LISTEN__ADVERTISE_PEER: n1:7401
-      RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n1:7402
+      RAFTCACHE_LISTEN__ADVERTISE: n1
     ports:
       - 127.0.0.1:7400:7400
       - 127.0.0.1:7402:7402
@@ -61,9 +59,7 @@ services:
     hostname: n2
     environment:
       <<: *settings
-      RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n2:7400
-      RAFTCACHE_LISTEN__ADVERTISE_PEER: n2:7401
-      RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n2:7402
+      RAFTCACHE_LISTEN__ADVERTISE: n2
     ports:
       - 127.0.0.1:7410:7400
       - 127.0.0.1:7412:7402
@@ -76,9 +72,7 @@ services:
     hostname: n3
     environment:
       <<: *settings
-      RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n3:7400
-      RAFTCACHE_LISTEN__ADVERTISE_PEER: n3:7401
-      RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n3:7402
+      RAFTCACHE_LISTEN__ADVERTISE: n3
     ports:
       - 127.0.0.1:7420:7400
       - 127.0.0.1:7422:7402
@@ -93,9 +87,7 @@ services:
     hostname: n4
     environment:
       <<: *settings
-      RAFTCACHE_LISTEN__ADVERTISE_CLIENT: n4:7400
-      RAFTCACHE_LISTEN__ADVERTISE_PEER: n4:7401
-      RAFTCACHE_LISTEN__ADVERTISE_ADMIN: n4:7402
+      RAFTCACHE_LISTEN__ADVERTISE: n4
     ports:
       - 127.0.0.1:7430:7400
       - 127.0.0.1:7432:7402

@@ -23,6 +23,7 @@ from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import assert_never
 
+from raftcache.config.ports import ALL_PORTS, OFF, parse_per_port
 from raftcache.config.quantities import (
     DURATION_EXAMPLES,
     MIB,
@@ -48,10 +49,17 @@ Value = str | int | float | bool
 
 
 _SEE_CHANGES = "(`raftcache help changelog` lists the settings that were renamed or removed)"
-_USERS_ARE_NO_SETTINGS = (
-    "the commands `raftcache auth user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
-    "it on (see `raftcache help access-control`)"
-)
+_WHAT_TO_USE = {
+    r"tls\.(client|peer|admin)_(cert|key)|tls\.peer_ca": "use tls.cert, tls.key and tls.ca (see `raftcache help ports`)",
+    r"tls\.client_ca": 'use tls.ca, with tls.client_auth = "required" (see `raftcache help ports`)',
+    r"tls\.\w+_client_auth": 'use tls.client_auth, as in "required, admin=off"',
+    r"listen\.advertise_\w+": 'use listen.advertise, as in "n1.example.com" or "peer=n1.example.com:7401"',
+    r"auth\.enabled?|\w+\.(password|requirepass|users?)": (
+        "the commands `raftcache auth user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
+        "it on (see `raftcache help access-control`)"
+    ),
+}
+"""Advice for the settings that were removed or that people expect, by a pattern of their names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,8 +244,9 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     if key in known:
         return
     path = f"{section}.{key}"
-    if path in ("auth.enable", "auth.enabled") or key in ("password", "requirepass", "user", "users"):
-        raise _error(path, where, f"there is no such setting; {_USERS_ARE_NO_SETTINGS}")
+    for pattern, advice in _WHAT_TO_USE.items():
+        if re.fullmatch(pattern, path):
+            raise _error(path, where, f"there is no such setting; {advice}")
     # Many settings share an ending such as `_bytes_max`, so only a very similar name is likely to be the intended one.
     similar = _suggest_similar(key, known, similarity_min=0.8)
     hint = _suggest_section(key) or similar or f"; the valid names are {', '.join(known)}"
@@ -292,12 +301,9 @@ def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:
             case SettingType.FLAG:
                 return _parse_flag(raw)
             case SettingType.CHOICE:
-                text = _parse_text(raw)
-                if text not in setting.choices:
-                    raise ValueError(
-                        f"is not one of {', '.join(setting.choices)}{_suggest_similar(text, setting.choices)}"
-                    )
-                return text
+                return _check_choice(setting, _parse_text(raw))
+            case SettingType.PER_PORT:
+                return _check_per_port(setting, _parse_text(raw))
             case _:
                 assert_never(setting.kind)
     except ValueError as error:
@@ -317,6 +323,25 @@ def _parse_text(raw: object) -> str:
     if not isinstance(raw, str):
         raise ValueError("is not text; write it in quotes")
     return raw
+
+
+def _check_choice(setting: Setting, text: str) -> str:
+    """Returns `text` if it is one of the setting's choices. Raises: `ValueError` otherwise."""
+    if text not in setting.choices:
+        raise ValueError(f"is not one of {', '.join(setting.choices)}{_suggest_similar(text, setting.choices)}")
+    return text
+
+
+def _check_per_port(setting: Setting, text: str) -> str:
+    """Returns `text` if it names only the setting's ports and choices. Raises: `ValueError` otherwise."""
+    values = parse_per_port(text)
+    for port in values:
+        if port not in (ALL_PORTS, *setting.ports):
+            raise ValueError(f"names the port {port}; the ports of this setting are {', '.join(setting.ports)}")
+    if setting.choices:
+        for choice in [value or OFF for value in values.values()] or [text]:
+            _check_choice(setting, choice)
+    return text
 
 
 def _parse_integer(setting: Setting, raw: object) -> int:

@@ -8,9 +8,10 @@
 Node 1 keeps the host's data directory and peer address, so a restart turns a single node into the first of several.
 """
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 
-from raftcache.config.settings import Config, ListenSection, StorageSection
+from raftcache.config.ports import advertise_of, advertised
+from raftcache.config.settings import ADVERTISED_PORTS, PORTS, Config, ListenSection, StorageSection
 from raftcache.net.addresses import format_address, parse_address
 
 NODES_DIRECTORY = "nodes"
@@ -55,7 +56,7 @@ class HostedNode:
         Node 1 listens on the host's peer address, so it tells `init`, `node join` and `status` about the others.
         """
         others = [seat.config() for seat in hosted_nodes(self.host)[1:]] if self.number == 1 else []
-        return {each.node.name: each.listen.advertise_peer or each.listen.peer for each in others}
+        return {each.node.name: advertised(each.listen, "peer") for each in others}
 
 
 def hosted_nodes(host: Config) -> list[HostedNode]:
@@ -70,24 +71,21 @@ def node_addresses(listen: ListenSection, number: int) -> ListenSection:
     Node 1 keeps the host's peer port. No node has a `listen.redis` port of its own.
     """
 
-    def shifted(address: str, steps: int = number) -> str:
-        if not address:
-            return ""
+    def shifted(name: str, address: str) -> str:
+        if not address or (name, number) == ("peer", 1):
+            return address
         host, port = parse_address(address)
-        return format_address((host, port + steps * listen.port_step))
+        return format_address((host, port + number * listen.port_step))
 
-    peer_steps = 0 if number == 1 else number
+    told = {name: shifted(name, advertise_of(listen, name)) for name in ADVERTISED_PORTS}
     return replace(
         listen,
-        client=shifted(listen.client),
-        advertise_client=shifted(listen.advertise_client),
-        peer=shifted(listen.peer, peer_steps),
-        advertise_peer=shifted(listen.advertise_peer, peer_steps),
-        admin=shifted(listen.admin),
-        advertise_admin=shifted(listen.advertise_admin),
+        client=shifted("client", listen.client),
+        peer=shifted("peer", listen.peer),
+        admin=shifted("admin", listen.admin),
         redis="",
-        redis_cluster=shifted(listen.redis_cluster),
-        advertise_redis_cluster=shifted(listen.advertise_redis_cluster),
+        redis_cluster=shifted("redis_cluster", listen.redis_cluster),
+        advertise=", ".join(f"{name}={address}" for name, address in told.items() if address),
     )
 
 
@@ -96,16 +94,17 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
     taken: dict[tuple[str, int], str] = {}
     for number in range(count + 1):
         addresses = node_addresses(listen, number) if number else listen
-        for name in (item.name for item in fields(ListenSection)):
+        for name in PORTS:
             address = getattr(addresses, name)
-            if not address or not isinstance(address, str) or (number, name) == (1, "peer"):
+            if not address or (number, name) == (1, "peer"):
                 continue
             user = f"listen.{name} of " + (f"node {number}" if number else "the host")
             try:
                 port = parse_address(address, port_min=1)
+                parse_address(advertised(addresses, name))
             except ValueError as error:
                 return f"{user} {error}"
-            if not name.startswith("advertise") and taken.setdefault(port, user) != user:
+            if taken.setdefault(port, user) != user:
                 return f"{address} would be both {taken[port]} and {user}; change one of them, or listen.port_step"
     return ""
 

@@ -53,6 +53,11 @@ FRAME_OVERHEAD_BYTES = 64 * KIB
 OPERATION_OVERHEAD_BYTES = 1 * KIB
 """The bytes that one operation may need in a request beyond its key and value."""
 
+PORTS = ("client", "peer", "admin", "redis", "redis_cluster")
+"""The ports of a node, by the names of their addresses in `[listen]`."""
+CLIENT_PORTS = ("client", "admin", "redis", "redis_cluster")
+ADVERTISED_PORTS = ("client", "peer", "admin", "redis_cluster")
+
 # --- How a setting is declared ------------------------------------------------------------------------------------
 
 
@@ -69,6 +74,7 @@ class SettingType(Enum):
     RATIO = "ratio"
     FLAG = "flag"
     CHOICE = "choice"
+    PER_PORT = "per port"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +86,8 @@ class Setting:
     lo: int = 0
     hi: int = 0
     choices: tuple[str, ...] = ()
+    ports: tuple[str, ...] = ()
+    """The ports to which a per-port setting may give values of their own."""
 
 
 _KEY = "setting"
@@ -142,6 +150,11 @@ def _flag(*, description: str) -> dict[str, Setting]:
 def _choice(*choices: str, description: str) -> dict[str, Setting]:
     """Describes a setting that is one of `choices`."""
     return {_KEY: Setting(SettingType.CHOICE, description, choices=choices)}
+
+
+def _per_port(ports: tuple[str, ...], *choices: str, description: str) -> dict[str, Setting]:
+    """Describes a setting that may differ between `ports`. Each value is one of `choices`, or any text without them."""
+    return {_KEY: Setting(SettingType.PER_PORT, description, choices=choices, ports=ports)}
 
 
 # --- The sections, in the order of the file -----------------------------------------------------------------------
@@ -217,7 +230,7 @@ class ListenSection:
         default="127.0.0.1:7402",
         metadata=_address(
             description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing and shows no "
-            "values. It speaks HTTPS if tls.admin_cert is set."
+            "values. It speaks HTTPS if tls.cert is set."
         ),
     )
     redis: str = field(
@@ -234,25 +247,14 @@ class ListenSection:
             "turns it off."
         ),
     )
-    advertise_client: str = field(
+    advertise: str = field(
         default="",
-        metadata=_address(
-            description="The address that clients are told to dial. It defaults to `client`, and is required if that is a "
-            "wildcard (0.0.0.0)."
-        ),
-    )
-    advertise_peer: str = field(
-        default="",
-        metadata=_address(description="The address that the other nodes are told to dial. It defaults to `peer`."),
-    )
-    advertise_admin: str = field(
-        default="",
-        metadata=_address(description="The address that operators' tools are told to dial. It defaults to `admin`."),
-    )
-    advertise_redis_cluster: str = field(
-        default="",
-        metadata=_address(
-            description="The address that Redis Cluster clients are told to dial. It defaults to `redis_cluster`."
+        metadata=_per_port(
+            ADVERTISED_PORTS,
+            description="The host that clients, other nodes and tools are told to dial for the ports beyond loopback."
+            " It is required if one listens on a wildcard (0.0.0.0). A single port may also get another "
+            "number, as in `n1.example.com, client=localhost:17400`. If empty, the addresses above are "
+            "advertised.",
         ),
     )
     port_step: int = field(
@@ -262,22 +264,6 @@ class ListenSection:
         ),
     )
 
-    @property
-    def advertised_client(self) -> str:
-        """The address that clients are told to dial."""
-        return self.advertise_client or self.client
-
-    @property
-    def advertised_admin(self) -> str:
-        """The address that operators' tools are told to dial."""
-        return self.advertise_admin or self.admin
-
-
-def _client_auth(port: str, note: str = "") -> dict[str, Setting]:
-    """Describes the setting that says whether clients of `port` must present a certificate."""
-    description = f"Whether clients of {port} must present a certificate. `auto` is `required` if client_ca is set, and otherwise `off`."
-    return _choice("auto", "required", "optional", "off", description=f"{description} {note}".strip())
-
 
 @dataclass(frozen=True, slots=True)
 class TlsSection:
@@ -285,45 +271,38 @@ class TlsSection:
     loopback addresses only.
     """
 
-    client_cert: str = field(
-        default="", metadata=_text(description="The certificate chain of the gRPC and Redis ports.")
-    )
-    client_key: str = field(default="", metadata=_text(description="The private key of client_cert."))
-    client_ca: str = field(
+    cert: str = field(
         default="",
-        metadata=_text(
-            description="The authorities that must have signed a client's certificate. If empty, no port asks "
-            "clients for one."
+        metadata=_per_port(
+            PORTS,
+            description="The PEM file with the node's certificate chain. It switches TLS on for all ports. `node.crt,"
+            " admin=web.crt` gives one port its own, `node.crt, admin=off` leaves one plain, and "
+            "`peer=node.crt` secures only one.",
         ),
     )
-    peer_cert: str = field(
+    key: str = field(
+        default="", metadata=_per_port(PORTS, description="The PEM file with the private key of tls.cert.")
+    )
+    ca: str = field(
         default="",
-        metadata=_text(
-            description="The certificate chain for connections between nodes, used both to listen and to dial."
+        metadata=_per_port(
+            PORTS,
+            description="The PEM file with the authorities that must have signed the certificates of other nodes, and"
+            " those of clients if tls.client_auth asks for them. Write `peer=ca.crt` for an authority "
+            "that signs only nodes.",
         ),
     )
-    peer_key: str = field(default="", metadata=_text(description="The private key of peer_cert."))
-    peer_ca: str = field(
-        default="",
-        metadata=_text(
-            description="The authorities that must have signed the other nodes' certificates. TLS between nodes is always "
-            "mutual."
+    client_auth: str = field(
+        default="off",
+        metadata=_per_port(
+            CLIENT_PORTS,
+            "off",
+            "optional",
+            "required",
+            description="Whether clients of the ports with TLS must present a certificate; other nodes always must. "
+            "Probes need one too, unless you write `required, admin=off`. The `grpcio` server does not "
+            "support `optional`.",
         ),
-    )
-    admin_cert: str = field(
-        default="",
-        metadata=_text(
-            description="The certificate chain of the admin port, which then speaks HTTPS. It may be client_cert."
-        ),
-    )
-    admin_key: str = field(default="", metadata=_text(description="The private key of admin_cert."))
-    grpc_client_auth: str = field(
-        default="auto", metadata=_client_auth("listen.client", "The `grpcio` server does not support `optional`.")
-    )
-    redis_client_auth: str = field(default="auto", metadata=_client_auth("listen.redis"))
-    redis_cluster_client_auth: str = field(default="auto", metadata=_client_auth("listen.redis_cluster"))
-    admin_client_auth: str = field(
-        default="auto", metadata=_client_auth("listen.admin", "With `required`, probes need a certificate too.")
     )
     user_field: str = field(
         default="common_name",
@@ -340,8 +319,8 @@ class TlsSection:
         default="",
         metadata=_text(
             description="The names in the certificates of nodes, separated by commas; `*` matches any text. The peer port "
-            "then accepts only a certificate whose common name, DNS name or URI matches. It is required if one authority "
-            "signs for both clients and nodes, unless that is the one of `raftcache certs`."
+            "then accepts only a certificate whose common name, DNS name or URI matches. It is required if the peer port "
+            "shares its authority with another port, unless that is the one of `raftcache certs`."
         ),
     )
     insecure: bool = field(
@@ -357,25 +336,6 @@ class TlsSection:
     def node_name_patterns(self) -> tuple[str, ...]:
         """The patterns in `node_names`, one by one."""
         return tuple(self.node_names.replace(",", " ").split())
-
-    def client_auth_of(self, port: str) -> str:
-        """Returns whether a client's certificate is `required`, `optional` or `off` on the port with this name in
-        `[listen]`: `client`, `redis`, `redis_cluster` or `admin`.
-        """
-        chosen = {
-            "client": self.grpc_client_auth,
-            "redis": self.redis_client_auth,
-            "redis_cluster": self.redis_cluster_client_auth,
-            "admin": self.admin_client_auth,
-        }[port]
-        if chosen != "auto":
-            return chosen
-        return "required" if self.client_ca and (self.admin_cert if port == "admin" else self.client_cert) else "off"
-
-
-def client_auth_setting(port: str) -> str:
-    """Returns the name of the setting in `[tls]` that says whether clients of `listen.<port>` need a certificate."""
-    return f"{'grpc' if port == 'client' else port}_client_auth"
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,17 +7,18 @@ gives both values. `check` raises the first violation; `violations` lists them a
 import ipaddress
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
 
+from raftcache.config.ports import ALL_PORTS, OFF, advertised, has_port_number, parse_per_port, tls_of
 from raftcache.config.processes import find_port_conflict
 from raftcache.config.quantities import format_size
 from raftcache.config.settings import (
+    ADVERTISED_PORTS,
     AUTO,
     FRAME_OVERHEAD_BYTES,
     MEMORY_BYTES_MIN,
     OPERATION_OVERHEAD_BYTES,
+    PORTS,
     Config,
-    client_auth_setting,
 )
 from raftcache.errors import ConfigError
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
@@ -58,11 +59,13 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
     """Yields every rule between settings that `config` breaks."""
     yield from _check_timing(config)
     yield from _check_sizes(config)
-    yield from _check_addresses(config)
+    bad_addresses = [*_check_addresses(config), *_check_advertised(config)]
+    yield from bad_addresses
     yield from _check_tls(config)
     yield from _check_client_auth(config)
     yield from _check_exposure(config)
-    yield from _check_processes(config)
+    if not bad_addresses:
+        yield from _check_processes(config)
     if config.node.name.encode(errors="replace").decode() != config.node.name:
         # An environment variable may hold any bytes, and the cluster metadata only text.
         yield ConfigViolation("node.name", "must be UTF-8 text")
@@ -207,56 +210,40 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
     )
 
 
-class _Port(NamedTuple):
-    """A port that a node listens on, with the settings for its address and its TLS certificate."""
-
-    name: str
-    address: str
-    advertised: str | None
-    """The address that others are told to dial; empty if it is the listen address. None if the port is never
-    advertised.
-    """
-    certificate: str
-    certificate_setting: str
-
-
-def _ports(config: Config) -> tuple[_Port, ...]:
-    """Returns every port that a node opens, each with the certificate that it needs to listen beyond loopback."""
-    listen, tls = config.listen, config.tls
-    optional = (
-        _Port("redis", listen.redis, None, tls.client_cert, "client_cert"),
-        _Port("redis_cluster", listen.redis_cluster, listen.advertise_redis_cluster, tls.client_cert, "client_cert"),
-    )
-    return (
-        _Port("client", listen.client, listen.advertise_client, tls.client_cert, "client_cert"),
-        _Port("peer", listen.peer, listen.advertise_peer, tls.peer_cert, "peer_cert"),
-        _Port("admin", listen.admin, listen.advertise_admin, tls.admin_cert, "admin_cert"),
-        *(port for port in optional if port.address),
-    )
-
-
 def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each listen address that is empty or used twice, and each wildcard address that others
-    would be told to dial.
-    """
+    """Yields a violation for each listen address that is missing or used twice."""
     taken: dict[tuple[str, int], str] = {}
-    for port in _ports(config):
-        if not port.address:
-            yield ConfigViolation(f"listen.{port.name}", "is empty; write host:port")
+    for port in PORTS:
+        if address := getattr(config.listen, port):
+            host, number = parse_address(address)
+            if number and (host, number) in taken:
+                yield ConfigViolation(f"listen.{port}", f"{address} is taken by listen.{taken[host, number]}")
+            taken[host, number] = port
+        elif port in ("client", "peer", "admin"):
+            yield ConfigViolation(f"listen.{port}", "is empty; write host:port")
+
+
+def _check_advertised(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation for each port at which others would be told an address that they cannot dial."""
+    listen, path = config.listen, "listen.advertise"
+    if has_port_number(general := parse_per_port(listen.advertise).get(ALL_PORTS, "")):
+        yield ConfigViolation(
+            path, f"{general} is no host; write a host (IPv6 in brackets), or name one port, as in client=HOST:PORT"
+        )
+        return
+    for port in ADVERTISED_PORTS:
+        if not (address := advertised(listen, port)):
             continue
-        host, number = parse_address(port.address)
-        if is_wildcard(host) and port.advertised == "":
+        is_given = address != getattr(listen, port)
+        try:
+            host, _ = parse_address(address, port_min=1 if is_given else 0)
+        except ValueError as error:
+            yield ConfigViolation(path, f"{address}, for listen.{port}, {error}")
+            continue
+        if is_wildcard(host):
             yield ConfigViolation(
-                f"listen.advertise_{port.name}",
-                f"must be set, because listen.{port.name} is the wildcard {port.address}, which cannot be dialled",
+                path, f"must name a host for listen.{port}, because {address} is a wildcard, which cannot be dialled"
             )
-        if port.advertised and is_wildcard(parse_address(port.advertised)[0]):
-            yield ConfigViolation(
-                f"listen.advertise_{port.name}", f"{port.advertised} is a wildcard, which cannot be dialled"
-            )
-        if number and (host, number) in taken:
-            yield ConfigViolation(f"listen.{port.name}", f"{port.address} is taken by listen.{taken[host, number]}")
-        taken[host, number] = port.name
 
 
 def memory_needed(config: Config) -> int:
@@ -281,36 +268,35 @@ def _check_processes(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_tls(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each incomplete set of certificate files."""
+    """Yields a violation for a certificate without its key, and for each TLS setting that would be without effect."""
     tls = config.tls
-    for port, certificate, key in (
-        ("client", tls.client_cert, tls.client_key),
-        ("admin", tls.admin_cert, tls.admin_key),
+    secured = {port: each for port in PORTS if (each := tls_of(tls, port)).cert}
+    if keyless := [port for port, each in secured.items() if not each.key]:
+        yield ConfigViolation("tls.key", f"must be set for listen.{keyless[0]}, because tls.cert is")
+    verifying = [port for port, each in secured.items() if each.client_auth != OFF]
+    for name, used_by, needs in (
+        ("key", list(secured), "tls.cert"),
+        ("ca", verifying, "tls.cert, and on a port for clients also tls.client_auth"),
+        ("client_auth", [port for port in secured if port != "peer"], "tls.cert on a port for clients"),
     ):
-        if bool(certificate) != bool(key):
-            yield ConfigViolation(
-                f"tls.{port}_cert", f"{port}_cert and {port}_key must be set together, but only one of them is"
-            )
-    if tls.client_ca and not (tls.client_cert or tls.admin_cert):
-        yield ConfigViolation("tls.client_ca", "is set, but client_cert and client_key are not")
-    if len({bool(tls.peer_cert), bool(tls.peer_key), bool(tls.peer_ca)}) > 1:
-        yield ConfigViolation(
-            "tls.peer_cert", "peer_cert, peer_key and peer_ca must be set together, but only some of them are"
-        )
+        values = parse_per_port(getattr(tls, name))
+        in_effect = {port if port in values else ALL_PORTS for port in used_by}
+        for port, value in values.items():
+            if value and port not in in_effect:
+                where = f"listen.{port}" if port else "any port"
+                yield ConfigViolation(f"tls.{name}", f"{value} has no effect on {where}; it needs {needs}")
 
 
 def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each port that is to ask clients for certificates, and cannot."""
-    tls = config.tls
-    for port in _ports(config):
-        if port.name == "peer" or (mode := tls.client_auth_of(port.name)) == "off":
-            continue
-        path = f"tls.{client_auth_setting(port.name)}"
-        if not (port.certificate and tls.client_ca):
-            yield ConfigViolation(path, f"is {mode}, which needs tls.{port.certificate_setting} and tls.client_ca")
-        if (port.name, mode, config.grpc.server) == ("client", "optional", "grpcio"):
+    """Yields a violation for each port that is to ask for certificates, and cannot."""
+    for port in PORTS:
+        tls = tls_of(config.tls, port)
+        if getattr(config.listen, port) and tls.client_auth != OFF and not tls.ca:
+            why = "TLS between nodes is mutual" if port == "peer" else f"tls.client_auth is {tls.client_auth}"
+            yield ConfigViolation("tls.ca", f"must be set for listen.{port}, because {why}")
+        if (port, tls.client_auth, config.grpc.server) == ("client", "optional", "grpcio"):
             yield ConfigViolation(
-                path,
+                "tls.client_auth",
                 "grpcio either requires a certificate or asks for none; write required or off, or grpc.server = http2",
             )
 
@@ -320,35 +306,36 @@ def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
     them, unless `tls.insecure` allows that.
     """
     tls, auth = config.tls, config.auth
-    for port in _ports(config):
-        if not port.address or is_loopback(parse_address(port.address)[0]):
+    for port in PORTS:
+        address, own = getattr(config.listen, port), tls_of(tls, port)
+        if not address or is_loopback(parse_address(address)[0]):
             continue
-        path, exposed = f"listen.{port.name}", f"{port.address} is not a loopback address"
-        if port.name == "peer" and not port.certificate and auth.required:
+        path, exposed = f"listen.{port}", f"{address} is not a loopback address"
+        if port == "peer" and not own.cert and auth.required:
             yield ConfigViolation(
                 path,
                 f"{exposed}, so anybody on the network could act as a node and get around auth.required; set "
-                "tls.peer_cert (with its key and CA), also if tls.insecure is on",
+                "tls.cert, tls.key and tls.ca for this port, also if tls.insecure is on",
             )
-        elif not port.certificate and not tls.insecure:
+        elif not own.cert and not tls.insecure:
             yield ConfigViolation(
                 path,
                 f"{exposed}, so anybody on the network could use the port or read its traffic; "
-                f"set tls.{port.certificate_setting} (with its key), or tls.insecure = true",
+                "set tls.cert, tls.key and tls.ca, or tls.insecure = true",
             )
-        if port.name == "peer" or auth.required or tls.client_auth_of(port.name) == "required":
+        if port == "peer" or auth.required or own.client_auth == "required":
             continue
         if not tls.insecure:
             yield ConfigViolation(
                 path,
                 f"{exposed}, and anybody on the network could use the port; set auth.required = true for users and "
-                f"passwords, or tls.{client_auth_setting(port.name)} = required (with tls.client_ca), or tls.insecure = true "
+                "passwords, or tls.client_auth = required, or tls.insecure = true "
                 "(see `raftcache help ports`)",
             )
-        elif auth.bootstrap_token_file and port.name == "client":
+        elif auth.bootstrap_token_file and port == "client":
             yield ConfigViolation(
                 "auth.bootstrap_token_file",
-                f"protects nothing, because anybody could run `raftcache init` at {port.address}; set auth.required = true",
+                f"protects nothing, because anybody could run `raftcache init` at {address}; set auth.required = true",
             )
 
 

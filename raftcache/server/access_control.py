@@ -11,6 +11,7 @@ from raftcache.auth.audit import AuditLog
 from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.password_verifier import PasswordVerifier
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.config.ports import tls_of
 from raftcache.config.settings import Config
 from raftcache.config.validation import is_loopback
 from raftcache.errors import ConfigError
@@ -105,7 +106,7 @@ class AccessControl:
             clock, PasswordVerifier(clock, self._scheduler), audit, always_enabled=config.auth.required
         )
         self._secrets = NodeSecrets(config, node, self.authorizer, supervised=supervised)
-        plain_peer_port = not (config.tls.peer_cert or is_loopback(parse_address(config.listen.peer)[0]))
+        plain_peer_port = not (tls_of(config.tls, "peer").cert or is_loopback(parse_address(config.listen.peer)[0]))
         was_closed = node.cluster is None and was_closed_before_quarantine(OsDisk(), config.node.data_dir)
         self.sync = AuthSync(
             node, self.authorizer, grace_ms=config.auth.grace_ms, was_closed=was_closed, plain_peer_port=plain_peer_port

@@ -3,7 +3,7 @@
 To add a protocol:
 - In `gateway/`, add a package with its commands and a connection class that implements `ServedConnection`. Connection
   limits, TLS and a clean shutdown are shared by all protocols.
-- In `config/`, add its address as a setting of `[listen]`, and to the check that ports are distinct.
+- In `config/`, add its address as a setting of `[listen]`, and its name to `PORTS`.
 - Here, add a `ConfiguredListener` in `build_listeners`.
 """
 
@@ -15,6 +15,7 @@ from typing import Protocol
 
 from raftcache.auth.authorizer import Authorizer
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.config.ports import advertised
 from raftcache.config.settings import Config, ListenSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.server.grpcio_server import GrpcioServer
@@ -173,7 +174,7 @@ def build_listeners(
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )
     if config.listen.redis_cluster:
-        redis.services.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
+        redis.services.topology.advertise(advertised(config.listen, "redis_cluster"))
 
     def listeners(listen: ListenSection) -> list[ConfiguredListener]:
         possible = (

@@ -26,6 +26,7 @@ from functools import partial
 
 from raftcache.catalog.metadata import NodeMetadata
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, NodeClock
+from raftcache.config.ports import advertised
 from raftcache.config.processes import HostedNode
 from raftcache.config.settings import Config
 from raftcache.errors import Corruption, RaftCacheError
@@ -271,9 +272,9 @@ class NodeProcess:
         return NodeMetadata(
             node,
             name,
-            listen.advertise_peer or format_address(peer),
-            listen.advertised_client,
-            listen.advertised_admin,
+            format_address(peer_settings(self._config).advertise or peer),
+            advertised(listen, "client"),
+            advertised(listen, "admin"),
             zone=labels.zone,
             rack=labels.rack,
             host=labels.host,

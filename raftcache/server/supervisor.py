@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import as_environment
 from raftcache.config.processes import hosted_nodes
-from raftcache.config.settings import Config
+from raftcache.config.settings import PORTS, Config
 from raftcache.net.addresses import parse_address
 from raftcache.server.http.server import AdminHttpServer, HttpApplication
 from raftcache.server.http.supervisor_socket import NODE_DESCRIPTOR, new_node_socket
@@ -220,9 +220,7 @@ class Supervisor:
             return False
         self._log.event("host_started", processes=len(self._nodes), listening=started)
         systemd.notify_ready()
-        ports = {
-            name: getattr(self._config.listen, name) for name in ("client", "peer", "admin", "redis", "redis_cluster")
-        }
+        ports = {name: getattr(self._config.listen, name) for name in PORTS}
         self._on_ready({name: parse_address(address) for name, address in ports.items() if address})
         return True
 

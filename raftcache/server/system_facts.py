@@ -30,7 +30,7 @@ from raftcache.version import BUILD, VERSION
 
 PUBLIC_TEXTS = frozenset(
     {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host", "redis.keyspace_events"}
-    | {"tls.client_cert", "tls.client_ca", "tls.peer_cert", "tls.peer_ca", "tls.admin_cert", "tls.node_names"}
+    | {"listen.advertise", "tls.cert", "tls.ca", "tls.client_auth", "tls.node_names"}
 )
 """The free-text settings that hold no secrets, and may be reported."""
 TRIAL_SYNCS = 9
@@ -116,7 +116,8 @@ def public_settings(config: Config) -> dict[str, Any]:
     for section in section_names():
         for key, item in section_fields(section).items():
             name, value = f"{section}.{key}", getattr(getattr(config, section), key)
-            hidden = setting_of(item).kind is SettingType.TEXT and name not in PUBLIC_TEXTS and value != item.default
+            is_text = setting_of(item).kind in (SettingType.TEXT, SettingType.PER_PORT)
+            hidden = is_text and name not in PUBLIC_TEXTS and value != item.default
             found[name] = "<hidden>" if hidden else value
     return found
 

@@ -5,12 +5,13 @@ from dataclasses import fields
 import pytest
 
 from raftcache.config.load import load
-from raftcache.config.settings import Config, LimitsSection, setting_of
+from raftcache.config.ports import advertised
+from raftcache.config.settings import CLIENT_PORTS, PORTS, Config, LimitsSection, setting_of
 from raftcache.config.validation import violations
 from raftcache.errors import ConfigError
 from raftcache.statemachine.model.limits import CEILINGS
 
-MUTUAL_TLS = {"tls.client_cert": "a.pem", "tls.client_key": "a.key", "tls.client_ca": "ca.pem"}
+TLS = {"tls.cert": "a.pem", "tls.key": "a.key", "tls.ca": "ca.pem"}
 LOOPBACK = ("127.0.0.1:7500", "127.9.9.9:7500", "[::1]:7500", "localhost:7500")
 ELSEWHERE = ("10.0.0.1:7500", "[2001:db8::1]:7500", "localhost.example:7500")
 
@@ -48,16 +49,23 @@ def test_the_defaults_break_no_rule() -> None:
         ({"listen.peer": "127.0.0.1:7400"}, "listen.peer"),
         ({"node.name": "caf\udce9"}, "node.name"),
         ({"listen.client": ""}, "listen.client"),
-        ({"listen.client": "0.0.0.0:7400", "tls.insecure": True}, "listen.advertise_client"),
-        ({"listen.admin": "[::]:7402"}, "listen.advertise_admin"),
-        ({"listen.advertise_peer": "0.0.0.0:7401"}, "listen.advertise_peer"),
-        ({"tls.client_cert": "a.pem"}, "tls.client_cert"),
-        ({"tls.client_ca": "a.pem"}, "tls.client_ca"),
-        ({"tls.admin_key": "a.key"}, "tls.admin_cert"),
-        ({"tls.client_cert": "a", "tls.client_key": "a", "tls.grpc_client_auth": "required"}, "tls.grpc_client_auth"),
-        (MUTUAL_TLS | {"tls.admin_client_auth": "required"}, "tls.admin_client_auth"),
-        (MUTUAL_TLS | {"tls.grpc_client_auth": "optional", "grpc.server": "grpcio"}, "tls.grpc_client_auth"),
-        ({"tls.peer_cert": "a.pem", "tls.peer_key": "a.key"}, "tls.peer_cert"),
+        ({"listen.client": "0.0.0.0:7400", "tls.insecure": True}, "listen.advertise"),
+        ({"listen.admin": "[::]:7402"}, "listen.advertise"),
+        ({"listen.advertise": "peer=0.0.0.0:7401"}, "listen.advertise"),
+        ({"listen.advertise": "n1:7400"}, "listen.advertise"),
+        ({"listen.advertise": "peer=n1:port", "node.processes": 2}, "listen.advertise"),
+        ({"listen.advertise": "peer=n1", "listen.peer": "127.0.0.1:0"}, "listen.advertise"),
+        ({"listen.advertise": "client=n1:65530", "node.processes": 2}, "node.processes"),
+        ({"tls.cert": "a.pem"}, "tls.key"),
+        ({"tls.ca": "a.pem"}, "tls.ca"),
+        ({"tls.key": "a.key"}, "tls.key"),
+        ({"tls.client_auth": "required"}, "tls.client_auth"),
+        (TLS | {"tls.ca": ""}, "tls.ca"),
+        (TLS | {"tls.ca": "peer=ca.pem", "tls.client_auth": "required"}, "tls.ca"),
+        (TLS | {"tls.ca": "clients.pem, peer=ca.pem"}, "tls.ca"),
+        (TLS | {"tls.cert": "a.pem, admin=off", "tls.client_auth": "admin=required"}, "tls.client_auth"),
+        (TLS | {"tls.cert": "peer=a.pem", "tls.client_auth": "required"}, "tls.client_auth"),
+        (TLS | {"tls.client_auth": "optional", "grpc.server": "grpcio"}, "tls.client_auth"),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused(flags: dict[str, object], path: str) -> None:
@@ -68,40 +76,33 @@ def test_settings_that_contradict_each_other_are_refused(flags: dict[str, object
     assert caught.value.message.startswith(f"{path}: ")
 
 
-@pytest.mark.parametrize(
-    ("port", "certified"),
-    [("client", "client"), ("redis", "client"), ("redis_cluster", "client"), ("peer", "peer"), ("admin", "admin")],
-)
-def test_a_port_beyond_loopback_needs_tls_or_the_word_insecure(port: str, certified: str) -> None:
+@pytest.mark.parametrize("port", PORTS)
+def test_a_port_beyond_loopback_needs_tls_or_the_word_insecure(port: str) -> None:
     """The default must not put anybody's data on a network, and neither must access control without TLS."""
     for address in LOOPBACK:
         load(flags={f"listen.{port}": address})
     for address in ELSEWHERE:
-        for more in ({}, {"auth.required": True}):
-            with pytest.raises(ConfigError, match=rf"is not a loopback address.*tls\.{certified}_cert"):
+        for more in (
+            {},
+            {"auth.required": True},
+            TLS | {"tls.cert": f"a.pem, {port}=off", "tls.client_auth": "required"},
+        ):
+            with pytest.raises(ConfigError, match=r"is not a loopback address.*tls\.cert"):
                 load(flags={f"listen.{port}": address, **more})
         load(flags={f"listen.{port}": address, "tls.insecure": True})
-        certificates = {f"tls.{certified}_{name}": f"{name}.pem" for name in ("cert", "key")}
-        authority = "tls.peer_ca" if port == "peer" else "tls.client_ca"
-        load(flags={f"listen.{port}": address, authority: "ca.pem", **certificates})
+        load(flags={f"listen.{port}": address, "tls.client_auth": "required", **TLS})
 
 
-SERVER_TLS = {f"tls.{port}_{name}": f"{name}.pem" for port in ("client", "admin") for name in ("cert", "key")}
-
-
-@pytest.mark.parametrize(
-    ("port", "setting"),
-    [("client", "grpc"), ("redis", "redis"), ("redis_cluster", "redis_cluster"), ("admin", "admin")],
-)
-def test_a_port_beyond_loopback_is_not_open_to_strangers(port: str, setting: str) -> None:
+@pytest.mark.parametrize("port", CLIENT_PORTS)
+def test_a_port_beyond_loopback_is_not_open_to_strangers(port: str) -> None:
     """TLS is not enough: a port that requires no client certificate needs `auth.required`, or `tls.insecure`."""
-    listen, mode = {f"listen.{port}": "192.0.2.1:7000", **SERVER_TLS}, f"tls.{setting}_client_auth"
-    for opened in ({}, {"tls.client_ca": "ca.pem", mode: "optional"}, {"tls.client_ca": "ca.pem", mode: "off"}):
+    listen, mode = {f"listen.{port}": "192.0.2.1:7000", **TLS}, "tls.client_auth"
+    for opened in ({}, {mode: "optional"}, {mode: f"required, {port}=off"}):
         with pytest.raises(ConfigError, match=rf"listen\.{port}: .*auth\.required = true.*{mode} = required"):
             load(flags=listen | opened)
         load(flags=listen | opened | {"auth.required": True})
         load(flags=listen | opened | {"tls.insecure": True})
-    load(flags=listen | {"tls.client_ca": "ca.pem"})
+    load(flags=listen | {mode: f"{port}=required"})
 
 
 def test_passwords_without_tls_leave_no_way_around_them() -> None:
@@ -129,4 +130,4 @@ def test_no_limit_can_exceed_its_ceiling() -> None:
 def test_advertised_addresses_default_to_the_listeners() -> None:
     """Advertised addresses default to the listeners' addresses, so one machine needs no second setting."""
     listen = Config().listen
-    assert listen.client == listen.advertised_client
+    assert listen.client == advertised(listen, "client")

@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from raftcache.config.load import load
+from raftcache.config.ports import advertised
 from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
 
 UNIT = DEPLOY / "raftcache.service"
@@ -123,7 +124,7 @@ def test_each_node_of_the_compose_file_has_settings_that_load(name: str) -> None
     environment = service["environment"]
     assert isinstance(environment, dict)
     config = load(environ={**IMAGE, **environment})
-    assert (f"{name}:7400", f"{name}:7401") == (config.listen.advertised_client, config.listen.advertise_peer)
+    assert (f"{name}:7400", f"{name}:7401") == (advertised(config.listen, "client"), advertised(config.listen, "peer"))
     assert name == service["hostname"]
 
 

@@ -92,7 +92,7 @@ def test_checks_and_clients_may_use_tls(tmp_path: Path) -> None:
     ca.write_bytes(authority.chain)
     cert, key = authority.issue("localhost").write(tmp_path / "node")
     Path(key).chmod(0o600)
-    settings = {"tls.client_cert": cert, "tls.client_key": key, "tls.admin_cert": cert, "tls.admin_key": key}
+    settings = {"tls.cert": f"{cert}, peer=off", "tls.key": key}
     credentials = grpc.ssl_channel_credentials(authority.chain)
     with contextlib.closing(Cluster(tmp_path, shards=1, settings=settings, credentials=credentials)) as cluster:
         for node in cluster.nodes:

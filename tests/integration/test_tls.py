@@ -1,4 +1,4 @@
-"""A cluster with mutual TLS on its client and peer ports, with certificates from `raftcache certs`.
+"""A cluster with mutual TLS on all ports, with certificates from `raftcache certs`.
 
 Every port of every node refuses a caller that has no certificate of the cluster's authority.
 """
@@ -60,12 +60,7 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def settings_of(directory: Path) -> dict[str, object]:
     """What a node is told about its certificates."""
     certificate, key, authority = (directory / name for name in ("node-n.crt", "node-n.key", "ca.crt"))
-    ports = ("client", "peer")
-    return {
-        f"tls.{port}_{what}": path
-        for port in ports
-        for what, path in (("cert", certificate), ("key", key), ("ca", authority))
-    }
+    return {"tls.cert": certificate, "tls.key": key, "tls.ca": authority, "tls.client_auth": "required"}
 
 
 def credentials_of(authority: Path, client: Path | None) -> grpc.ChannelCredentials:
@@ -220,7 +215,9 @@ def test_member_with_a_wrong_certificate_is_shut_out_until_it_has_the_right_one(
     other, _, member = cluster.nodes
     member.kill()
     right = member.settings
-    member.settings = right | {name: value for name, value in settings_of(theirs).items() if "peer" in name}
+    member.settings = right | {
+        name: f"{right[name]}, peer={settings_of(theirs)[name]}" for name in ("tls.cert", "tls.key", "tls.ca")
+    }
     member.start()
     wait_until(lambda: bool(member.events("peer_unreachable")), "the member to find nobody who speaks to it")
     assert "certificate" in str(member.events("peer_unreachable")[0]["error"]).lower()
@@ -250,10 +247,10 @@ def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Clust
     ("settings", "words"),
     [
         (
-            {"tls.peer_cert": "absent.crt", "tls.peer_key": "absent.key", "tls.peer_ca": "absent.crt"},
+            {"tls.cert": "absent.crt", "tls.key": "absent.key", "tls.ca": "absent.crt"},
             ("absent.crt", "raftcache certs"),
         ),
-        ({"tls.client_cert": "only.crt"}, ("client_cert and client_key must be set together",)),
+        ({"tls.cert": "only.crt"}, ("tls.key: must be set",)),
     ],
     ids=["missing file", "half a pair"],
 )
@@ -279,18 +276,12 @@ def test_a_certificate_is_the_same_user_on_redis_and_http(tmp_path: Path, ours: 
     node's own does not, although a user has its name.
     """
     [node], (redis, redis_cluster) = Cluster(tmp_path, nodes=1).nodes, free_ports(2)
-    node.settings = (
-        settings_of(ours)
-        | {
-            "auth.required": True,
-            "listen.redis": f"127.0.0.1:{redis}",
-            "listen.redis_cluster": f"127.0.0.1:{redis_cluster}",
-            "tls.admin_cert": ours / "node-n.crt",
-            "tls.admin_key": ours / "node-n.key",
-            "tls.redis_cluster_client_auth": "off",
-        }
-        | {f"tls.{port}_client_auth": "optional" for port in ("grpc", "redis", "admin")}
-    )
+    node.settings = settings_of(ours) | {
+        "auth.required": True,
+        "listen.redis": f"127.0.0.1:{redis}",
+        "listen.redis_cluster": f"127.0.0.1:{redis_cluster}",
+        "tls.client_auth": "optional, redis_cluster=off",
+    }
 
     def run(*words: str) -> None:
         options = ["--endpoints", node.address, "--tls-ca", str(ours / "ca.crt")]

@@ -117,7 +117,7 @@ def test_the_sites_see_no_error_when_access_control_is_switched_on(tmp_path: Pat
     cert, key = authority.issue("localhost").write(tmp_path / "node")
     Path(key).chmod(0o600)
     settings = {f"listen.{listener}": f"127.0.0.1:{free_port()}" for listener in ("redis", "redis_cluster")}
-    settings |= {"tls.client_cert": cert, "tls.client_key": key, "redis.deadline_ms": 120_000}
+    settings |= {"tls.cert": f"{cert}, peer=off, admin=off", "tls.key": key, "redis.deadline_ms": 120_000}
     credentials, visitors = grpc.ssl_channel_credentials(authority.chain), {site: Visitor() for site in SITES}
 
     def see_every_page() -> None:

@@ -94,7 +94,8 @@ def test_a_node_reports_a_peer_port_that_is_open_to_the_network(
     tmp_path: Path, host: str, certificates: list[str], is_plain: bool
 ) -> None:
     """`raftcache auth enable` warns of it, and TLS on another port does not count."""
-    files = {f"tls.{port}_{kind}": "file" for port in certificates for kind in ("cert", "key", "ca")}
+    files = {f"tls.{kind}": f"{port}=file" for port in certificates for kind in ("cert", "key", "ca")}
+    files["tls.client_auth"] = "required" if "client" in certificates else "off"
     nodes, config = InProcessCluster(1), settings(tmp_path, files | {"listen.peer": f"{host}:1", "tls.insecure": True})
 
     async def reported() -> list[bool]:

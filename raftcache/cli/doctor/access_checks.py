@@ -64,7 +64,7 @@ def access_results(
         found.append(CheckResult("access", WARNING, text, "add one, with the token in a node's DATA_DIR/admin.token"))
     if status.enabled and (plain := [node.name for node in status.nodes if node.plain_peer_port]):
         text = "whoever reaches the peer port needs no credentials"
-        found.append(CheckResult("access", WARNING, text, "set tls.peer_cert, tls.peer_key and tls.peer_ca", plain))
+        found.append(CheckResult("access", WARNING, text, "set tls.cert, tls.key and tls.ca", plain))
     ends_ms = [
         token.expires_ms
         for token in tokens

@@ -230,7 +230,5 @@ def _check_connections(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
     running = {node.node: node.name for node in nodes}
     for node in nodes:
         if missed := [running[other] for other in node.facts.unreachable if other in running]:
-            advice = (
-                "check firewalls and listen.advertise_peer; `raftcache events --event peer_unreachable` has the error"
-            )
+            advice = "check firewalls and listen.advertise; `raftcache events --event peer_unreachable` has the error"
             yield CheckResult("ports", FAILURE, f"no connection to {_join_names(missed)}", advice, [node.name])

@@ -139,9 +139,7 @@ def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:
             socket.create_connection(parse_address(address), DIAL_SECONDS).close()
         except (OSError, ValueError) as error:
             text = f"the {port} address {address} cannot be reached from here: {error}"
-            found.append(
-                CheckResult("ports", WARNING, text, f"check firewalls and listen.advertise_{port}", [node.name])
-            )
+            found.append(CheckResult("ports", WARNING, text, "check firewalls and listen.advertise", [node.name]))
     return found
 
 

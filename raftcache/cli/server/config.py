@@ -73,7 +73,7 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
 
 def check_certificates(settings: Config) -> None:
     """Checks that the TLS files which `settings` names can be loaded. Raises: `ConfigError`."""
-    if settings.tls.client_cert or settings.tls.admin_cert or settings.tls.peer_cert:
+    if settings.tls.cert:
         # This needs `cryptography`, which only the server extra installs.
         from raftcache.server.system.tls_files import load_node_tls
 

@@ -36,9 +36,7 @@ FLAGS = {
     "listen_client": "listen.client",
     "listen_peer": "listen.peer",
     "listen_admin": "listen.admin",
-    "advertise_client": "listen.advertise_client",
-    "advertise_peer": "listen.advertise_peer",
-    "advertise_admin": "listen.advertise_admin",
+    "advertise": "listen.advertise",
     "log_level": "log.level",
     "log_format": "log.format",
 }
@@ -59,9 +57,7 @@ FLAGS = {
 @click.option(
     "--listen-admin", metavar="HOST:PORT", help="Address for metrics and probes (HTTP).  [default: 127.0.0.1:7402]"
 )
-@click.option("--advertise-client", metavar="HOST:PORT", help="Address that clients should use, if different.")
-@click.option("--advertise-peer", metavar="HOST:PORT", help="Address that other nodes should use, if different.")
-@click.option("--advertise-admin", metavar="HOST:PORT", help="Address that operators' tools should use, if different.")
+@click.option("--advertise", metavar="HOST", help="Host that others should dial; for one port, also peer=HOST:PORT.")
 @click.option("--log-level", metavar="LEVEL", help="debug, info, warning or error.")
 @click.option("--log-format", metavar="FORMAT", help="json, console or auto.")
 @click.option("--insecure", is_flag=True, help="Allow other than loopback addresses without TLS or sign-in.")

@@ -121,7 +121,7 @@ class PeerClient:
         advertised = found.entry.peer_address
         if advertised == address or found.entry.node == self._node.node:
             return found
-        hint = f"the node at {address} tells others to reach it at {advertised} (listen.advertise_peer)"
+        hint = f"the node at {address} tells others to reach it at {advertised} (listen.advertise)"
         try:
             there = await self._identify_at(advertised)
         except (InvalidRequest, PreconditionFailed, Unavailable, OutcomeUnknown) as error:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 import aiohttp
 from aiohttp import hdrs, web
 
+from raftcache.config.ports import advertised
 from raftcache.config.processes import hosted_nodes
 from raftcache.config.settings import Config
 from raftcache.net.addresses import parse_address
@@ -82,7 +83,9 @@ class _SupervisorPages:
             return web.Response(status=refusal.status, text=refusal.text, headers=headers)
         connection_of(request).on_signed_in()
         texts = {name: response.text for name, response in responses.items() if response.status == 200}
-        merged = merge_metrics({listen.advertised_admin: texts.get(name, "") for name, listen in self._nodes.items()})
+        merged = merge_metrics(
+            {advertised(listen, "admin"): texts.get(name, "") for name, listen in self._nodes.items()}
+        )
         return web.Response(body=merged.encode(), headers={hdrs.CONTENT_TYPE: PROMETHEUS_TEXT})
 
     async def redirect(self, request: web.Request) -> web.Response:
@@ -91,7 +94,7 @@ class _SupervisorPages:
         """
         if not (listening := self._listening()):
             return web.Response(status=503, text="no node of this host listens\n")
-        address = self._nodes[next(iter(listening))].advertised_admin
+        address = advertised(self._nodes[next(iter(listening))], "admin")
         # The caller's name for this host is known to work for the caller.
         if dialed := re.fullmatch(r"([\w.-]+|\[[\w:.]+\]):\d+", request.headers.get(hdrs.HOST, ""), re.ASCII):
             address = f"{dialed[1]}:{parse_address(address)[1]}"

@@ -98,7 +98,7 @@ def issue_node(
     force: bool = False,
     now: datetime | None = None,
 ) -> IssuedCertificate:
-    """Writes a certificate and key for a node's client and peer ports, signed by the authority in `directory`. It is
+    """Writes a certificate and key for all ports of a node, signed by the authority in `directory`. It is
     valid for accepting and for opening connections.
 
     `hosts` are the names and IP addresses under which clients reach the node; the loopback ones are always added.

@@ -6,16 +6,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftcache.config.settings import TlsSection
+from raftcache.config.ports import OFF, tls_of
+from raftcache.config.settings import PORTS, TlsSection
 from raftcache.errors import ConfigError
 from raftcache.net.certificate_names import CertificateUserRule
 from raftcache.net.tls import ClientPortTls, PeerTls, TlsFiles, load_certificates, load_client_port_tls, load_peer_tls
 
 if TYPE_CHECKING:
     from cryptography import x509
-
-_CERTIFICATE_OF_PORT = {"client": "client", "redis": "client", "redis_cluster": "client", "admin": "admin"}
-"""For each port that clients use, the key of its files in the result of `tls_files`."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -29,18 +27,11 @@ class NodeTls:
 
 
 def tls_files(tls: TlsSection) -> dict[str, TlsFiles]:
-    """Returns the certificate, key and authority files under the keys `client`, `admin` and `peer`, as far as those
-    ports use TLS.
-    """
-    settings = {
-        "client": (tls.client_cert, tls.client_key, tls.client_ca),
-        "admin": (tls.admin_cert, tls.admin_key, tls.client_ca),
-        "peer": (tls.peer_cert, tls.peer_key, tls.peer_ca),
-    }
+    """Returns the files of each port that has TLS. Only a port that asks for certificates has an authority."""
     return {
-        port: TlsFiles(Path(certificate), Path(key), Path(authority) if authority else None)
-        for port, (certificate, key, authority) in settings.items()
-        if certificate
+        port: TlsFiles(Path(own.cert), Path(own.key), Path(own.ca) if own.ca and own.client_auth != OFF else None)
+        for port in PORTS
+        if (own := tls_of(tls, port)).cert
     }
 
 
@@ -52,21 +43,29 @@ def load_node_tls(tls: TlsSection) -> NodeTls:
     files = tls_files(tls)
     if not files:
         return NodeTls({}, None)
-    loaded = {name: load_client_port_tls(each) for name, each in files.items() if name != "peer"}
+    for_clients = {port: each for port, each in files.items() if port != "peer"}
+    loaded = {each: load_client_port_tls(each) for each in dict.fromkeys(for_clients.values())}
     for each in loaded.values():
         each.context()
     peer = load_peer_tls(files["peer"], node_names=tls.node_name_patterns) if "peer" in files else None
     own = [load_certificates(each.certificate, "certificate chain")[0] for each in files.values()]
-    peer_authorities = load_certificates(Path(tls.peer_ca), "authorities") if tls.peer_ca else []
-    if tls.client_ca and not tls.node_name_patterns:
-        _refuse_shared_authority(load_certificates(Path(tls.client_ca), "authorities"), peer_authorities)
+    peer_authorities = _authorities_of(tls, "peer")
+    if peer is not None and not tls.node_name_patterns:
+        # A port counts even if it asks for no certificates: clients may hold them for other nodes or services.
+        for port in for_clients:
+            _refuse_shared_authority(_authorities_of(tls, port), peer_authorities)
     rule = _user_rule(tls, own=own, peer_authorities=peer_authorities)
     ports = {
-        port: replace(loaded[name], client_auth=tls.client_auth_of(port), user_rule=rule)
-        for port, name in _CERTIFICATE_OF_PORT.items()
-        if name in loaded
+        port: replace(loaded[each], client_auth=tls_of(tls, port).client_auth, user_rule=rule)
+        for port, each in for_clients.items()
     }
     return NodeTls(ports, peer)
+
+
+def _authorities_of(tls: TlsSection, port: str) -> list[x509.Certificate]:
+    """Returns the authorities that `tls.ca` names for `port`. Raises: `ConfigError`."""
+    path = tls_of(tls, port).ca
+    return load_certificates(Path(path), "authorities") if path else []
 
 
 def _user_rule(
@@ -95,8 +94,8 @@ def _refuse_shared_authority(of_clients: list[x509.Certificate], of_peers: list[
         name = authority.subject.rfc4514_string()
         if trusted & {authority.subject, authority.issuer} and name != f"CN={AUTHORITY_NAME}":
             raise ConfigError(
-                f"tls.peer_ca: it also trusts the clients' authority {name}, so a client whose certificate is valid for "
-                "servers too could act as a node, and read and change everything; set tls.node_names to the names in "
-                "the nodes' certificates, or give the nodes an authority of their own",
-                metadata={"path": "tls.peer_ca"},
+                f"tls.ca: the peer port shares the authority {name} with clients, so a client whose certificate is valid "
+                "for servers too could act as a node, and read and change everything; set tls.node_names to the names in "
+                'the certificates of the nodes, or write tls.ca = "peer=FILE" with an authority that signs only nodes',
+                metadata={"path": "tls.ca"},
             )

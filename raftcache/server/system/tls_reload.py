@@ -24,7 +24,7 @@ from raftcache.server.system.tls_files import load_node_tls, tls_files
 from raftcache.transport.local_node import ReportEvent, ignore_report
 
 POLL_SECONDS = 2.0
-"""The time between two polls of the certificate files. A poll is at most nine calls of stat(2)."""
+"""The time between two polls of the certificate files. A poll is at most fifteen calls of stat(2)."""
 POLLS_PER_REMINDER = int(24 * 3600 / POLL_SECONDS)
 """The number of polls in a day. A certificate that is about to expire is logged once a day."""
 
@@ -61,12 +61,12 @@ class CertificateReloader:
         """The configuration of each port for clients that has TLS, by its name in `[listen]`, including `admin`."""
         self.peer: PeerTls | None = None
         """The contexts for connections between nodes, or None if those have no TLS."""
-        self.admin_context = _ReloadedContext(ssl.PROTOCOL_TLS_SERVER) if tls.admin_cert else None
+        self._files = tls_files(tls)
+        self.admin_context = _ReloadedContext(ssl.PROTOCOL_TLS_SERVER) if "admin" in self._files else None
         """The TLS context for the admin port's server, which follows reloads by itself; None for plain HTTP."""
         self.expiries: dict[str, CertificateExpiry] = {}
-        """The certificate that expires first on each kind of port (`client`, `admin`, `peer`)."""
+        """The certificate that expires first on each port. `client` also stands for the Redis ports that have its files."""
         self._settings = tls
-        self._files = tls_files(tls)
         self._clock = clock
         self._report: ReportEvent = ignore_report
         self._reload_requested = threading.Event()
@@ -157,7 +157,11 @@ class CertificateReloader:
     def _read(self) -> None:
         """Loads the certificates of all ports; if any fails, none is replaced. Raises: `ConfigError`."""
         loaded = load_node_tls(self._settings)
-        expiries = {port: first_to_expire(files) for port, files in self._files.items()}
+        expiries = {
+            port: first_to_expire(files)
+            for port, files in self._files.items()
+            if port not in ("redis", "redis_cluster") or files != self._files.get("client")
+        }
         if self.admin_context is not None:
             self.admin_context.current = loaded.ports["admin"].context()
         self.ports, self.peer, self.expiries = loaded.ports, loaded.peer, expiries

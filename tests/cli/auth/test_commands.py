@@ -133,7 +133,7 @@ def test_init_without_credentials_does_not_advise_to_log_in(command: Command, mo
 def test_config_check_lists_all_that_a_public_port_lacks(command: Command) -> None:
     """One run names the advertised address, TLS and `auth.required`, so that they need not be found one by one."""
     said = command("config check --set listen.client=0.0.0.0:7400", ExitCode.FAILURE).stderr
-    assert [] == [name for name in ("listen.advertise_client", "tls.client_cert", "auth.required") if name not in said]
+    assert [] == [name for name in ("listen.advertise", "tls.cert", "auth.required") if name not in said]
 
 
 def test_generated_password_is_printed_alone_and_rotated(command: Command, cluster: AuthCluster) -> None:

@@ -397,17 +397,11 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
     for arguments in (("ca",), ("node", "n1"), ("client", "me")):
         assert ExitCode.OK == run("certs", *arguments, "--dir", str(certs)).exit_code
     ready_file = tmp_path / "ready.json"
-    settings = {
-        "client_cert": "node-n1.crt",
-        "client_key": "node-n1.key",
-        "client_ca": "ca.crt",
-        "peer_cert": "node-n1.crt",
-        "peer_key": "node-n1.key",
-        "peer_ca": "ca.crt",
-    }
+    settings = {"cert": "node-n1.crt", "key": "node-n1.key", "ca": "ca.crt"}
     command = shell.command("serve", "--data-dir", str(tmp_path / "data"), "--ready-file", str(ready_file))
     for port in ("client", "peer", "admin"):
         command += [f"--listen-{port}", f"127.0.0.1:{free_port()}"]
+    command += ["--set", "tls.client_auth=required"]
     for name, file in settings.items():
         command += ["--set", f"tls.{name}={certs / file}"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=shell.environ)

@@ -108,7 +108,7 @@ def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path
         assert "ports" in failed(f"listen.peer=127.0.0.1:{taken.getsockname()[1]}")
     assert ["config"] == failed("raft.tick=1")
     assert ["disk"] == failed(f"node.data_dir={tmp_path}/no/such")
-    assert ["certificates"] == failed(f"tls.client_cert={__file__}", f"tls.client_key={__file__}")
+    assert ["certificates"] == failed(f"tls.cert=client={__file__}", f"tls.key={__file__}")
     assert [] == list(tmp_path.iterdir())
 
 
@@ -139,7 +139,7 @@ def test_the_innermost_mount_counts(tmp_path: Path) -> None:
 def test_free_text_in_settings_is_hidden() -> None:
     """Free-text settings are hidden, because URLs may contain passwords."""
     config = Config(
-        tls=TlsSection(peer_key="secret"), telemetry=TelemetrySection(otlp_endpoint="https://me:secret@collector")
+        tls=TlsSection(key="secret"), telemetry=TelemetrySection(otlp_endpoint="https://me:secret@collector")
     )
     assert "secret" not in str(public_settings(config))
 

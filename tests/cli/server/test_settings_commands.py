@@ -68,7 +68,8 @@ def test_certificates_are_read_by_the_check_and_wrong_ones_are_wrong_settings(
 ) -> None:
     """The check reads the certificates, and `serve` treats bad ones as bad settings so that it is not restarted."""
     files = ("cert", "key", "ca")
-    there = [f"--set=tls.{port}_{what}={tmp_path}/missing.{what}" for what in files]
+    mutual = ["--set=tls.client_auth=required"] if port == "client" else []
+    there = mutual + [f"--set=tls.{what}={port}={tmp_path}/missing.{what}" for what in files]
     result = run("config", "check", *there)
     assert (ExitCode.FAILURE, True) == (result.exit_code, "does not exist" in result.stderr)
     anywhere = [f"--set=listen.{which}=127.0.0.1:0" for which in ("client", "peer", "admin")]
@@ -77,7 +78,7 @@ def test_certificates_are_read_by_the_check_and_wrong_ones_are_wrong_settings(
     for made in (("ca",), ("node", "n1", "--host", "127.0.0.1")):
         assert ExitCode.OK == run("certs", *made, "--dir", certs).exit_code
     names = ("node-n1.crt", "node-n1.key", "ca.crt")
-    good = [f"--set=tls.{port}_{what}={certs}/{name}" for what, name in zip(files, names, strict=True)]
+    good = mutual + [f"--set=tls.{what}={port}={certs}/{name}" for what, name in zip(files, names, strict=True)]
     result = run("config", "check", *good)
     assert ExitCode.OK == result.exit_code, result.output
 

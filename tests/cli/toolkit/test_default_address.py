@@ -137,7 +137,7 @@ def fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path, nodes=1, settings={"raft.tick_ms": "20ms"})
     (node,) = cluster.nodes
     # Clients are told another name for it than the default address, as on a real host.
-    node.settings["listen.advertise_client"] = f"localhost:{node.client_port}"
+    node.settings["listen.advertise"] = f"client=localhost:{node.client_port}"
     monkeypatch.setattr(endpoints, "DEFAULT_ENDPOINT", node.address)
     # The scheduler ends after its first backup, and a failure of that reaches the test.
     monkeypatch.setattr(BackupScheduler, "run", lambda scheduler: [scheduler.back_up()])

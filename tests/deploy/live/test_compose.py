@@ -87,7 +87,7 @@ def test_the_monitoring_profile_connects_grafana_to_the_nodes(sandbox: Sandbox) 
     prometheus = files["/etc/prometheus/prometheus.yml"]
     assert files[f"/etc/prometheus/{prometheus['rule_files'][0]}"]["groups"]
     nodes = [
-        each["environment"]["RAFTCACHE_LISTEN__ADVERTISE_ADMIN"] for each in services.values() if "hostname" in each
+        each["environment"]["RAFTCACHE_LISTEN__ADVERTISE"] + ":7402" for each in services.values() if "hostname" in each
     ]
     assert [{"targets": nodes}] == prometheus["scrape_configs"][0]["static_configs"]
 

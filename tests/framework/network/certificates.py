@@ -32,18 +32,21 @@ class Certificate:
 
 
 class Authority:
-    """A certificate authority with a fresh key, for one test."""
+    """A certificate authority with a fresh key, for one test. With a `parent` it is an intermediate one."""
 
-    def __init__(self, name: str = "test authority") -> None:
+    def __init__(self, name: str = "test authority", parent: "Authority | None" = None) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        signer = parent or self
         certificate = (
-            self._builder(self._name, self._key.public_key())
+            signer._builder(self._name, self._key.public_key())
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
             .add_extension(_key_usage(authority=True), critical=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(self._key.public_key()), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer._key.public_key()), critical=False)
         )
-        self.chain = certificate.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+        self.chain = certificate.sign(signer._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+        self._intermediate = self.chain if parent else b""
 
     def issue(
         self, name: str, *, usages: Sequence[x509.ObjectIdentifier] = (), more_names: Sequence[x509.GeneralName] = ()
@@ -63,7 +66,7 @@ class Authority:
         if usages:
             certificate = certificate.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         return Certificate(
-            certificate.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM),
+            certificate.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM) + self._intermediate,
             key.private_bytes(
                 serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
             ),

@@ -27,6 +27,8 @@ import grpc
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc, auth_pb2, auth_pb2_grpc
+from raftcache.config.ports import tls_of
+from raftcache.config.settings import TlsSection
 from raftcache.storage.data_directory import ADMIN_TOKEN
 from raftcache.v1 import kv_pb2_grpc
 from tests.framework.processes.ports import free_ports
@@ -189,9 +191,12 @@ class Node:
         if token is None and (file := self.data / ADMIN_TOKEN).exists():
             token = file.read_text().strip()
         tls = None
-        if "tls.admin_cert" in self.settings:
-            tls = ssl.create_default_context(cafile=str(self.settings["tls.client_ca"]))
-            tls.load_cert_chain(str(self.settings["tls.admin_cert"]), str(self.settings["tls.admin_key"]))
+        files = tls_of(
+            TlsSection(*(str(self.settings.get(f"tls.{name}", "")) for name in ("cert", "key", "ca"))), "admin"
+        )
+        if files.cert:
+            tls = ssl.create_default_context(cafile=files.ca)
+            tls.load_cert_chain(files.cert, files.key)
         url = f"{'https' if tls else 'http'}://{self.admin_address}{path}"
         request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
         try:

@@ -84,8 +84,8 @@ def test_a_supervisor_restarts_its_nodes_and_leaves_no_orphans(tmp_path: Path, m
     ):
         systemd.bind(f"\0raftcache-test-{os.getpid()}")
         (host,) = hosts.nodes
-        host.settings |= {"tls.admin_cert": issued.certificate, "tls.admin_key": issued.key}
-        host.settings |= {"tls.client_ca": authority.certificate, "tls.admin_client_auth": "required"}
+        host.settings |= {"tls.cert": f"admin={issued.certificate}", "tls.key": issued.key}
+        host.settings |= {"tls.ca": authority.certificate, "tls.client_auth": "required"}
         hosts.start()
         processes = [host.process.pid, *pids_of(host)]
         assert [False] * 3 == list(map(has_aiohttp, processes))

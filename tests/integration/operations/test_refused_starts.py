@@ -96,8 +96,8 @@ CASES = {
         _settings(raft__tick="5"), ("raft.tick", "command line", "there is no such setting"), status=2
     ),
     "not loopback, no TLS": Case(
-        _settings(listen__client="0.0.0.0:{node.client_port}", listen__advertise_client="{node.address}"),
-        ("listen.client", "not a loopback address", "tls.client_cert", "tls.insecure"),
+        _settings(listen__client="0.0.0.0:{node.client_port}", listen__advertise="client={node.address}"),
+        ("listen.client", "not a loopback address", "tls.cert", "tls.insecure"),
         status=2,
     ),
     "directory that cannot be written": Case(_unwritable, ("data directory", "cannot be used")),

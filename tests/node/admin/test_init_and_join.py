@@ -240,7 +240,7 @@ def test_node_that_tells_others_a_wrong_address_is_refused(where: str) -> None:
     assert host is not None
     wrong = "127.0.0.1:9" if where == "nowhere" else nodes[2].address
     host.entry = NodeMetadata(host.node, "n3", wrong, wrong, wrong)
-    with pytest.raises(InvalidRequest, match="advertise_peer"):
+    with pytest.raises(InvalidRequest, match=r"listen\.advertise"):
         init(nodes, nodes[1])
     assert nodes[1].server is not None
     assert nodes[1].server.cluster is None

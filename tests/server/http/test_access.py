@@ -397,9 +397,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def with_tls(directory: Path, client_auth: str) -> Config:
     """Returns settings with the certificates of `directory` on the admin port."""
     certificate, key, authority = (str(directory / name) for name in ("node-ada.crt", "node-ada.key", "ca.crt"))
-    return Config(
-        tls=TlsSection(admin_cert=certificate, admin_key=key, client_ca=authority, admin_client_auth=client_auth)
-    )
+    return Config(tls=TlsSection(cert=f"admin={certificate}", key=key, ca=authority, client_auth=client_auth))
 
 
 def dialing(directory: Path, certificate: str = "") -> ssl.SSLContext:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.config.load import as_environment, load
+from raftcache.config.ports import advertised
 from raftcache.config.processes import hosted_nodes
 from raftcache.config.quantities import GIB, MIB
 from raftcache.config.settings import Config
@@ -25,13 +26,13 @@ def planned(data: Path, processes: object, *, cores: int = 8, memory_bytes: int 
 
 def test_nodes_get_their_own_paths_and_ports_and_a_share_of_the_limits(tmp_path: Path) -> None:
     """The first node keeps the data directory and peer address of a single node, and represents the others."""
-    host = planned(tmp_path, 2, advertise_peer="h:9001", advertise_client="[::1]:9000")
+    host = planned(tmp_path, 2, advertise="peer=h:9001, client=[::1]:9000")
     first, second = (hosted.config() for hosted in hosted_nodes(host))
-    assert ("h.1", str(tmp_path), "h:9001") == (first.node.name, first.node.data_dir, first.listen.advertise_peer)
+    assert ("h.1", str(tmp_path), "h:9001") == (first.node.name, first.node.data_dir, advertised(first.listen, "peer"))
     assert ("h", f"{tmp_path}/nodes/2", "[::1]:9020") == (
         second.node.host,
         second.node.data_dir,
-        second.listen.advertised_client,
+        advertised(second.listen, "client"),
     )
     assert [["h:9021"], []] == [list(hosted.siblings().values()) for hosted in hosted_nodes(host)]
     assert 32 * GIB == second.limits.memory_bytes_max

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftcache.config.settings import TlsSection
 from raftcache.errors import ConfigError
@@ -31,17 +32,21 @@ def settings(directory: Path, **changes: Any) -> TlsSection:
     """Returns settings with the certificate `NODE` on all ports, and one authority for nodes and clients."""
     (directory / "ca.crt").write_bytes(AUTHORITY.chain)
     pair, authority = NODE.write(directory / "node"), str(directory / "ca.crt")
-    return replace(TlsSection(*pair, authority, *pair, authority, *pair, node_names="*.nodes.test"), **changes)
+    return replace(TlsSection(*pair, authority, "required", node_names="*.nodes.test"), **changes)
 
 
 def names_of(tls: TlsSection, certificate: Certificate) -> tuple[str, ...]:
     """Returns the names under which `certificate` may sign in at a node with these settings."""
-    return load_node_tls(tls).ports["redis"].user_rule.names_of(ssl.PEM_cert_to_DER_cert(certificate.chain.decode()))
+    return (
+        load_node_tls(tls)
+        .ports["redis"]
+        .user_rule.names_of(x509.load_pem_x509_certificate(certificate.chain).public_bytes(Encoding.DER))
+    )
 
 
 def test_each_port_has_its_own_setting(tmp_path: Path) -> None:
-    """A client authority makes certificates required, except on the ports whose setting says otherwise."""
-    tls = settings(tmp_path, redis_client_auth="off", admin_client_auth="optional")
+    """The value for all ports holds where no exception names the port."""
+    tls = settings(tmp_path, client_auth="required, redis=off, admin=optional")
     assert {
         "client": ssl.CERT_REQUIRED,
         "redis": ssl.CERT_NONE,
@@ -66,24 +71,45 @@ def test_a_nodes_certificate_is_no_user(tmp_path: Path) -> None:
     assert ("bob",) == names_of(tls, AUTHORITY.issue("bob", usages=SERVER_AND_CLIENT))
     without_usages = AUTHORITY.issue("own")
     certificate, key = without_usages.write(tmp_path / "own")
-    assert () == names_of(replace(tls, admin_cert=certificate, admin_key=key), without_usages)
+    assert () == names_of(
+        replace(tls, cert=f"{tls.cert}, admin={certificate}", key=f"{tls.key}, admin={key}"), without_usages
+    )
+
+
+def test_a_nodes_certificate_of_an_intermediate_authority_is_no_user(tmp_path: Path) -> None:
+    """The peer port accepts a chain through any intermediate authority, so the direct issuer must not decide."""
+    assert () == names_of(
+        settings(tmp_path), Authority("intermediate", AUTHORITY).issue("n3.nodes.test", usages=SERVER_AND_CLIENT)
+    )
+
+
+def test_ports_may_have_their_own_certificates_or_none(tmp_path: Path) -> None:
+    """An exception changes only the port that it names."""
+    tls, (certificate, key) = settings(tmp_path), OTHER_NODE.write(tmp_path / "other")
+    loaded = load_node_tls(
+        replace(tls, cert=f"{tls.cert}, redis={certificate}, admin=off", key=f"{tls.key}, redis={key}")
+    )
+    assert loaded.peer is not None
+    chains = {name: port.certificate_chain for name, port in loaded.ports.items()}
+    assert {"client": NODE.chain, "redis": OTHER_NODE.chain, "redis_cluster": NODE.chain} == chains
 
 
 def test_the_authority_of_raftcache_certs_needs_no_node_names(tmp_path: Path) -> None:
     """Its certificates for nodes are no users, and those for clients are."""
     authority = str(create_authority(tmp_path).certificate)
     own, *others = issue_node(tmp_path, "n1"), issue_node(tmp_path, "n2"), issue_client(tmp_path, "ada")
-    tls = TlsSection(*[str(own.certificate), str(own.key), authority] * 2)
+    tls = TlsSection(str(own.certificate), str(own.key), authority, "required")
     assert [(), ("ada",)] == [names_of(tls, Certificate(each.certificate.read_bytes(), b"")) for each in others]
 
 
-def test_another_shared_authority_needs_node_names(tmp_path: Path) -> None:
+@pytest.mark.parametrize("client_auth", ["required", "redis=optional", "off"])
+def test_another_shared_authority_needs_node_names(tmp_path: Path, client_auth: str) -> None:
     """It may give clients certificates that are valid for servers, which would open the peer port."""
-    tls = settings(tmp_path, node_names="")
-    with pytest.raises(ConfigError, match=r"tls\.peer_ca: .*CN=test authority.*set tls\.node_names"):
+    tls = settings(tmp_path, node_names="", client_auth=client_auth)
+    with pytest.raises(ConfigError, match=r"tls\.ca: .*CN=test authority.*set tls\.node_names"):
         load_node_tls(tls)
     (tmp_path / "clients.crt").write_bytes(Authority("clients").chain)
-    load_node_tls(replace(tls, client_ca=str(tmp_path / "clients.crt")))
+    load_node_tls(replace(tls, ca=f"{tmp_path}/clients.crt, peer={tls.ca}"))
 
 
 @pytest.mark.slow
@@ -112,7 +138,7 @@ async def test_both_grpc_servers_see_the_same_user(
                 return "refused"
         return callers.pop().login.certificate_names
 
-    tls = settings(tmp_path, grpc_client_auth=mode)
+    tls = settings(tmp_path, client_auth=mode)
     bench, callers = await witnessed(kind, load_node_tls(tls).ports["client"])
     for _ in range(2):
         assert expected == [await outcome(client) for client in (None, ADA, OTHER_NODE, STRANGER)]

@@ -27,9 +27,9 @@ def directory(tmp_path: Path) -> Path:
 
 
 def settings(directory: Path) -> TlsSection:
-    """Both ports with the node's certificate."""
+    """All ports with the node's certificate."""
     pair, authority = (str(directory / "node-n.crt"), str(directory / "node-n.key")), str(directory / "ca.crt")
-    return TlsSection(*pair, authority, *pair, authority)
+    return TlsSection(*pair, authority, "required")
 
 
 class Watched:
@@ -83,7 +83,7 @@ async def test_renewed_files_are_loaded_and_unusable_ones_are_not(directory: Pat
 async def test_the_admin_ports_context_follows_a_reload(directory: Path) -> None:
     """A server that keeps the context that it was started with presents the renewed certificate."""
     pair = directory / "node-n.crt", directory / "node-n.key"
-    certificates = CertificateReloader(TlsSection(admin_cert=str(pair[0]), admin_key=str(pair[1])), SystemClock())
+    certificates = CertificateReloader(TlsSection(cert=f"admin={pair[0]}", key=str(pair[1])), SystemClock())
     renewed = asyncio.Event()
     certificates.watch(renewed.set, lambda name, **fields: None)
     dial = ssl.create_default_context(cafile=directory / "ca.crt")
@@ -109,7 +109,7 @@ async def test_files_are_read_when_asked_though_they_are_the_same(directory: Pat
     """SIGHUP causes a log line, so operators know that it was handled."""
     watched = Watched(directory)
     watched.certificates.reload()
-    assert {"client_expires", "peer_expires"} == set(await watched.until("certificates_reloaded"))
+    assert {"client_expires", "peer_expires", "admin_expires"} == set(await watched.until("certificates_reloaded"))
     watched.certificates.stop()
 
 
@@ -144,7 +144,7 @@ def test_an_authority_that_expires_first_is_what_counts(directory: Path) -> None
     create_authority(directory, days=20, force=True)
     issue_node(directory, "n", days=50, force=True)
     expiries = CertificateReloader(settings(directory), SystemClock()).expiries
-    assert {"client", "peer"} == set(expiries)
+    assert {"client", "peer", "admin"} == set(expiries)
     for expiry in expiries.values():
         assert directory / "ca.crt" == expiry.path
         assert timedelta(days=21) > expiry.not_after - expiry.not_before

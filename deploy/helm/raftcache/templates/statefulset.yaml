@@ -54,28 +54,21 @@ spec:
             - --listen-client=0.0.0.0:7400
             - --listen-peer=0.0.0.0:7401
             - --listen-admin=0.0.0.0:7402
-            - --advertise-client=$(POD).{{ $domain }}:7400
-            - --advertise-peer=$(POD).{{ $domain }}:7401
-            - --advertise-admin=$(POD).{{ $domain }}:7402
+            - --advertise=$(POD).{{ $domain }}
             - --set=node.host=$(POD)
             {{- if .Values.redis.enabled }}
             - --set=listen.redis=0.0.0.0:6379
             {{- end }}
             - --set=auth.required=true
             - --set=auth.bootstrap_token_file=/run/bootstrap/password
-            - --set=tls.peer_cert=/etc/raftcache/tls.crt
-            - --set=tls.peer_key=/etc/raftcache/tls.key
-            - --set=tls.peer_ca=/etc/raftcache/ca.crt
+            - --set=tls.key=/etc/raftcache/tls.key
+            - --set=tls.ca=/etc/raftcache/ca.crt
             # The authority may also sign for other servers, which must not pass as nodes.
             - --set=tls.node_names=*.{{ $domain }}
             {{- if .Values.tls.enabled }}
-            - --set=tls.client_cert=/etc/raftcache/tls.crt
-            - --set=tls.client_key=/etc/raftcache/tls.key
-            - --set=tls.admin_cert=/etc/raftcache/tls.crt
-            - --set=tls.admin_key=/etc/raftcache/tls.key
-            # The kubelet has no certificate for its probes.
-            - --set=tls.admin_client_auth=off
+            - --set=tls.cert=/etc/raftcache/tls.crt
             {{- else }}
+            - --set=tls.cert=peer=/etc/raftcache/tls.crt
             - --set=tls.insecure=true
             {{- end }}
             {{- range $section, $settings := .Values.settings }}

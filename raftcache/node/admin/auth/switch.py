@@ -49,7 +49,7 @@ class AuthSwitch:
         if plain := [entry.name for entry, state in (await self.status())[1] if state and state.plain_peer_port]:
             change.warnings.append(
                 f"the peer ports of these nodes listen beyond loopback without TLS (tls.insecure): {', '.join(plain)}. "
-                "Whoever reaches one can read and change everything without credentials; set tls.peer_cert"
+                "Whoever reaches one can read and change everything without credentials; set tls.cert"
             )
         return change
 

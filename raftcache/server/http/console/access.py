@@ -14,6 +14,7 @@ import socket
 from aiohttp import hdrs, web
 
 from raftcache.auth.authorizer import Authorizer
+from raftcache.config.ports import advertised, tls_of
 from raftcache.config.settings import Config
 from raftcache.config.validation import is_loopback
 from raftcache.errors import PermissionDenied
@@ -30,12 +31,12 @@ class ConsoleAccess:
         self._authorizer = authorizer
         self._access = access
         listen, console = config.listen, config.console
-        own = (listen.admin, listen.advertised_admin, listen.advertised_client, listen.advertise_peer)
+        own = (listen.admin, *(advertised(listen, port) for port in ("admin", "client", "peer")))
         names = ("localhost", socket.gethostname(), *own, *console.hosts.split(","))
         self._names = {_host_name(each) for each in names} - {""}
         self._key_names = console.key_names
         self._key_browser = console.key_browser
-        self._client_port_has_tls = bool(config.tls.client_cert)
+        self._client_port_has_tls = bool(tls_of(config.tls, "client").cert)
 
     def allows_host(self, request: web.Request) -> bool:
         """Returns whether the request's Host header is an IP address or a known name of this node, which prevents DNS

@@ -51,7 +51,7 @@ def fetch(nodes: InProcessCluster, build: Callable[[Node], Awaitable[Any]]) -> A
 
 async def test_only_addresses_and_known_names_are_served() -> None:
     """A page that rebinds its own name to the node gets nothing of the console, and cannot try passwords there."""
-    listen = settings.ListenSection(advertise_peer="n1.example:7401")
+    listen = settings.ListenSection(advertise="peer=n1.example:7401")
     config = Config(listen=listen, console=settings.ConsoleSection(hosts="a.example, B.example"))
     good = ["localhost:9", "[::1]:7402", ELSEWHERE, "N1.example.:7402", "b.example"]
     bad = ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example", "localhost:1@evil", "x.a.example"]
@@ -114,9 +114,7 @@ async def test_key_names_are_shown_only_to_permitted_callers(
 ) -> None:
     """Only permitted callers see key names, and a proxy on the node's machine does not make its callers local."""
     fake_documents(monkeypatch, ("default", b"hot"))
-    config = Config(
-        tls=settings.TlsSection(client_cert=certificate), console=settings.ConsoleSection(key_names=key_names)
-    )
+    config = Config(tls=settings.TlsSection(cert=certificate), console=settings.ConsoleSection(key_names=key_names))
     async with serving(node_pages(config=config)) as port:
         client = await port.open()
 
