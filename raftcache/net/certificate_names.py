@@ -55,8 +55,9 @@ def _user_names(rule: CertificateUserRule, der: bytes) -> tuple[str, ...]:
 
     try:
         certificate = x509.load_der_x509_certificate(der)
-        signed_like_a_node = certificate.issuer.public_bytes() in rule.node_authorities
-        if der in rule.own_certificates or (signed_like_a_node and not why_not_a_node(certificate, rule.node_names)):
+        # The peer port accepts any intermediate authority, so a node's name counts whoever has signed it.
+        may_be_a_node = bool(rule.node_names) or certificate.issuer.public_bytes() in rule.node_authorities
+        if der in rule.own_certificates or (may_be_a_node and not why_not_a_node(certificate, rule.node_names)):
             return ()
         return _names_in(certificate, rule.field)
     except certificate_errors():
