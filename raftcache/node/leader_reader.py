@@ -228,8 +228,7 @@ class LeaderReader:
 
     def default_ttl_ms(self, namespace: int) -> int:
         """Returns the TTL that `namespace` gives to keys that are written without one, or 0 if it gives none."""
-        share = self._machine.namespaces.shares.get(namespace)
-        return 0 if share is None else share.namespace.default_ttl_ms
+        return self._machine.namespaces.default_ttls_ms.get(namespace, 0)
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
         """Returns whether any key in `since` was put after the revision given for it. It also returns True if this
