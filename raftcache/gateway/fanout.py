@@ -7,7 +7,7 @@ missed. The call then waits until the map shows the split (`follow_split`), and 
 two calls names ranges of slots, because a split changes their shards (`shards_in`).
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
@@ -18,7 +18,7 @@ from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, is_pinned, pinned_slot
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, PickKeyResult, Scan, ScanResult
 
 T = TypeVar("T")
@@ -221,18 +221,6 @@ def shards_in(gateway: Gateway, slots: SlotRange) -> list[ShardId]:
         shards.append(shard)
         at = hi
     return shards
-
-
-def are_ascending(ranges: Sequence[SlotRange]) -> bool:
-    """Returns whether the ranges of slots in a client's token are valid: none is empty, and each begins at or after the
-    end of the one before.
-    """
-    end = 0
-    for lo, hi in ranges:
-        if not end <= lo < hi <= SLOT_COUNT:
-            return False
-        end = hi
-    return True
 
 
 def require_same_namespace(*, of_token: int, current: int) -> None:

@@ -13,6 +13,7 @@ replies into responses.
 - `response_limit`: replaces the results that do not fit into a response by errors.
 - `scan`: the `Scan` method, which merges pages from all shards.
 - `ranges`: the `DeleteRange` and `RandomKey` methods, and the retry policy that they share with `Scan`.
+- `page_tokens`: the tokens with which clients continue `Scan` and `DeleteRange`.
 - `watch`: the `Watch` stream.
 - `cache`: the `Cache` stream, on which clients get copies of keys.
 """

@@ -18,14 +18,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
+from raftcache.formats import MalformedBytes
 from raftcache.gateway.fanout import (
     Fanout,
     Rounds,
-    are_ascending,
     draw_key_within,
     follow_split,
     owned_slots,
@@ -35,13 +34,12 @@ from raftcache.gateway.fanout import (
     shards_of_namespace,
 )
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.grpc.kv.page_tokens import DELETE_RANGE_TOKEN, DeleteRangeToken, decode_delete_range_token
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import Revision, ShardId
-from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
-from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import (
     DeleteMany,
     DeleteManyResult,
@@ -55,14 +53,6 @@ STEP_BYTES_MAX: Final = 1 << 20
 """The most bytes that one step of a range delete removes, which bounds the work of one log entry. Values count, because
 each replica verifies a record before it removes it.
 """
-
-_TOKEN_HEAD = Struct(">BHI")
-"""The start of a `DeleteRange` token: its version, the number of unfinished shards, and the namespace. The shards
-follow, and then the next key of the first.
-"""
-_TOKEN_SHARD = Struct(">HHQ")
-"""One unfinished shard in a `DeleteRange` token: its first slot, the end of its slots, and its revision when the range delete began."""
-_TOKEN_VERSION: Final = 3
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
@@ -93,7 +83,14 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
         left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
         return _encode_step(0, left, b"", namespace=namespace)
 
-    left, start_key = _decode_token(request.token, namespace)
+    try:
+        token = decode_delete_range_token(request.token)
+    except MalformedBytes:
+        raise InvalidRequest(
+            "DeleteRange did not issue this token: start again without one", metadata={"field": "token"}
+        ) from None
+    require_same_namespace(of_token=token.namespace, current=namespace)
+    left, start_key = token.shards, token.start_key
     first_slots, as_of = left[0]
     # If the shard was split since the last step, its first child continues. The others begin at the start of the range.
     shards = shards_in(gateway, first_slots)
@@ -161,24 +158,5 @@ def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_k
     """
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
-        listed = [_TOKEN_SHARD.pack(*slots, revision) for slots, revision in shards]
-        response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards), namespace), *listed, start_key])
+        response.next_token = DELETE_RANGE_TOKEN.encode(DeleteRangeToken(namespace, shards, start_key))
     return response.SerializeToString()
-
-
-def _decode_token(token: bytes, namespace: int) -> tuple[list[tuple[SlotRange, Revision]], bytes]:
-    """Parses the continuation token that a client passes from one `DeleteRange` call to the next. Returns the
-    slots of the unfinished shards, each with its revision when the delete began, and the key at which the first continues.
-
-    Raises: `InvalidRequest` if it is malformed; `NamespaceNotFound` if it is not of `namespace`.
-    """
-    if len(token) >= _TOKEN_HEAD.size:
-        version, count, issued_for = _TOKEN_HEAD.unpack_from(token)
-        end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size
-        if version == _TOKEN_VERSION and 0 < count <= SLOT_COUNT and end <= len(token) <= end + FOLDED_KEY_BYTES:
-            items = _TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])
-            shards = [((lo, hi), revision) for lo, hi, revision in items]
-            if are_ascending([slots for slots, _ in shards]):
-                require_same_namespace(of_token=issued_for, current=namespace)
-                return shards, token[end:]
-    raise InvalidRequest("DeleteRange did not issue this token: start again without one", metadata={"field": "token"})

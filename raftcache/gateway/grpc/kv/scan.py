@@ -21,14 +21,13 @@ Rules of this file:
   key is read, counted or put into a token. A token is not trusted: its start keys are limited in the same way.
 """
 
-import struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
+from raftcache.formats import MalformedBytes
 from raftcache.gateway.fanout import (
     Rounds,
     ShardOperations,
-    are_ascending,
     merge_in_order,
     owned_slots,
     require_same_namespace,
@@ -38,6 +37,7 @@ from raftcache.gateway.fanout import (
 )
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import consistency_of, fill_entry, fill_header
+from raftcache.gateway.grpc.kv.page_tokens import SCAN_TOKEN, ScanToken, decode_scan_token
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
 from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
@@ -61,10 +61,6 @@ ENTRY_BYTES_MAX = 84
 TOKEN_BYTES_MAX = 1 << 10
 """The bytes reserved in a scan response for the entry count and the next page's token, which holds one key."""
 
-_SCAN_TOKEN = 1
-_COUNT_TOKEN = 2
-_TOKEN_HEAD = struct.Struct("<BI")  # kind, namespace
-_TOKEN_ITEM = struct.Struct("<HHH")  # first slot, end of the slots, key bytes
 _ALL_SLOTS: Final = (0, SLOT_COUNT)
 
 
@@ -146,8 +142,12 @@ class PageScan:
             slots = gateway.routes.slots_of(client_shard(gateway, request.shard, may_be_closed=True))
             self._scope = _ALL_SLOTS if slots is None else slots
             return dict.fromkeys(shards_in(gateway, self._scope), first)
-        kind, issued_for, start_keys = _decode_token(request.page_token)
-        if (kind == _COUNT_TOKEN) != request.count_only:
+        try:
+            token = decode_scan_token(request.page_token)
+        except MalformedBytes:
+            raise _bad_token("this release did not issue it") from None
+        start_keys = dict(token.start_keys)
+        if token.count_only != request.count_only:
             raise _bad_token("it belongs to a scan with another `count_only`")
         if any(lo < first or (end and lo >= end) for lo in start_keys.values()):
             raise _bad_token("it is outside the range")
@@ -156,9 +156,9 @@ class PageScan:
         named = gateway.routes.slots_of(ShardId(request.shard)) if is_named else None
         if named is not None and (ranges[0][0] < named[0] or ranges[-1][1] > named[1]):
             raise _bad_token("it belongs to a scan of other shards")
-        if kind == _SCAN_TOKEN and not is_named:
+        if not token.count_only and not is_named:
             return dict.fromkeys(shards_of_namespace(gateway, namespace), start_keys[ranges[0]])
-        require_same_namespace(of_token=issued_for, current=namespace)
+        require_same_namespace(of_token=token.namespace, current=namespace)
         self._scope = ranges[0]
         return {shard: key for part, key in start_keys.items() for shard in shards_in(gateway, part)}
 
@@ -174,20 +174,16 @@ class PageScan:
             pages.append((shard, result))
         if request.count_only:
             response.count = sum(page.count for _, page in pages)
-            response.next_page_token = _encode_token(
-                _COUNT_TOKEN,
-                {self._slots[shard]: page.next_key for shard, page in pages if page.more},
-                namespace=self._namespace,
-            )
+            start_keys = sorted([(self._slots[shard], page.next_key) for shard, page in pages if page.more])
         else:
             free_bytes = self._response_bytes_max - response.ByteSize() - TOKEN_BYTES_MAX
             entries, next_key = merge_pages([page for _, page in pages], self._limit, min(self._bytes_max, free_bytes))
             for entry in entries:
                 fill_entry(response.entries.add(), entry)
             response.count = len(entries)
-            response.next_page_token = _encode_token(
-                _SCAN_TOKEN, {self._scope: next_key} if next_key else {}, namespace=self._namespace
-            )
+            start_keys = [(self._scope, next_key)] if next_key else []
+        if start_keys:
+            response.next_page_token = SCAN_TOKEN.encode(ScanToken(request.count_only, self._namespace, start_keys))
         return response.SerializeToString()
 
 
@@ -228,41 +224,6 @@ def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> Shard
             metadata={"shard": str(number)},
         )
     return shard
-
-
-def _encode_token(kind: int, start_keys: dict[SlotRange, bytes], *, namespace: int) -> bytes:
-    """Returns the page token with which a client continues a scan: the byte `kind`, which tells a listing from a count,
-    `namespace`, and each range of slots with its start key. It is empty if `start_keys` is, which ends the scan.
-    """
-    if not start_keys:
-        return b""
-    parts = [_TOKEN_ITEM.pack(slots[0], slots[1], len(key)) + key for slots, key in sorted(start_keys.items())]
-    return _TOKEN_HEAD.pack(kind, namespace) + b"".join(parts)
-
-
-def _decode_token(token: bytes) -> tuple[int, int, dict[SlotRange, bytes]]:
-    """Parses the page token with which a client continues a scan. Returns whether it belongs to a listing or a count
-    (`_SCAN_TOKEN` or `_COUNT_TOKEN`), its namespace, and the keys at which to continue, by ascending range of slots.
-
-    Raises: `InvalidRequest` if it is malformed.
-    """
-    ranges: list[SlotRange] = []
-    keys: list[bytes] = []
-    at = _TOKEN_HEAD.size
-    while at < len(token) and len(ranges) <= SLOT_COUNT:
-        if at + _TOKEN_ITEM.size > len(token):
-            raise _bad_token("it is cut short")
-        lo, hi, size = _TOKEN_ITEM.unpack_from(token, at)
-        at += _TOKEN_ITEM.size + size
-        if at > len(token):
-            raise _bad_token("it is cut short")
-        ranges.append((lo, hi))
-        keys.append(token[at - size : at])
-    fits_kind = len(ranges) == 1 if token[0] == _SCAN_TOKEN else token[0] == _COUNT_TOKEN
-    if not (ranges and fits_kind and are_ascending(ranges)):
-        raise _bad_token("this release did not issue it")
-    kind, namespace = _TOKEN_HEAD.unpack_from(token)
-    return kind, namespace, dict(zip(ranges, keys, strict=True))
 
 
 def _bad_token(why: str) -> RaftCacheError:

@@ -1,6 +1,5 @@
 """What users with rights on some keys see and change through batches, pipelines, scans, range deletes and watches."""
 
-import struct
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -11,6 +10,7 @@ from raftcache.auth.authorizer import TableState
 from raftcache.auth.login import Login
 from raftcache.auth.roles import PREFIX_BYTES_MAX, Access, Role
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.gateway.grpc.kv.page_tokens import DELETE_RANGE_TOKEN, SCAN_TOKEN, DeleteRangeToken, ScanToken
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.ids import Index, Term
 from raftcache.net.http2.grpc_wire import STATUS_NAMES
@@ -364,7 +364,7 @@ def test_a_forged_page_token_leads_to_no_foreign_key(start: bytes, count_only: b
     ada = Scene().ada
 
     def page(key: bytes) -> bytes | ErrorStatus:
-        token = struct.pack("<BIHHH", 2 if count_only else 1, 0, 0, SLOT_COUNT, len(key)) + key
+        token = SCAN_TOKEN.encode(ScanToken(count_only, 0, [((0, SLOT_COUNT), key)]))
         return ada.answer("Scan", kv_pb2.ScanRequest(page_token=token, count_only=count_only))
 
     assert isinstance(page(start), bytes)
@@ -420,7 +420,7 @@ def test_a_range_delete_stays_in_its_range_whatever_its_token_says() -> None:
     deleted = 0
     for start in (b"m;", b"\xfe", b""):
         for slots in scene.ada.node.owners.values():
-            token = struct.pack(">BHIHHQ", 3, 1, 0, *slots, 1 << 60) + start
+            token = DELETE_RANGE_TOKEN.encode(DeleteRangeToken(0, [(slots, 1 << 60)], start))
             step: Any = scene.ada.reply("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"m:", hi=b"m;", token=token))
             deleted += step.deleted
     assert 40 == deleted

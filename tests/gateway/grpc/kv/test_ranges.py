@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from raftcache.errors import OutcomeUnknown
+from raftcache.gateway.grpc.kv.page_tokens import DELETE_RANGE_TOKEN, DeleteRangeToken
 from raftcache.ids import Index, Term
 from raftcache.statemachine import scan
 from raftcache.statemachine.codec import encode_batch
@@ -144,7 +145,11 @@ def test_a_failed_step_is_repeated_through_another_gateway() -> None:
     "fields",
     [
         {},
-        *({"lo": b"a", "token": token} for token in (b"\3", b"\3" + bytes(6), b"\3\0\1xxxxx", b"\3\0\1" + bytes(16))),
+        {"lo": b"a", "token": b"x"},
+        *(
+            {"lo": b"a", "token": DELETE_RANGE_TOKEN.encode(DeleteRangeToken(0, [(slots, 1) for slots in ranges], key))}
+            for ranges, key in (([], b""), ([(0, 0)], b""), ([(0, 2), (1, 3)], b""), ([(0, 1)], bytes(600)))
+        ),
     ],
 )
 def test_a_bad_range_delete_reaches_no_shard(fields: dict[str, Any]) -> None:
@@ -198,4 +203,6 @@ def test_a_token_cannot_widen_the_range() -> None:
     caller = Caller(MemoryNode(shards=1))
     for key in (b"a", b"k"):
         caller.put(key, b"")
-    assert 1 == step(caller, lo=b"k", token=step(caller, lo=b"k").next_token + b"a").deleted
+    token = DELETE_RANGE_TOKEN.decode(step(caller, lo=b"k").next_token)
+    token.start_key = b"a"
+    assert 1 == step(caller, lo=b"k", token=DELETE_RANGE_TOKEN.encode(token)).deleted

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Unavailable
+from raftcache.gateway.grpc.kv.page_tokens import SCAN_TOKEN, ScanToken
 from raftcache.gateway.grpc.kv.scan import merge_pages
 from raftcache.ids import Revision
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
@@ -133,7 +134,16 @@ def test_the_consistency_of_a_scan_reaches_every_shard() -> None:
 
 
 @pytest.mark.parametrize(
-    "token", [b"x", b"\x01", b"\x01" + bytes(5), b"\x01" + bytes(8) + b"\x05\x00ab", b"\x02" + bytes(8) + b"\x01\x00a"]
+    "token",
+    [
+        b"x",
+        SCAN_TOKEN.encode(ScanToken(False, 0, [((0, 1), b"ab")]))[:-1],
+        SCAN_TOKEN.encode(ScanToken(True, 0, [((0, 1), b"a")])),
+        *(
+            SCAN_TOKEN.encode(ScanToken(False, 0, [(slots, b"a") for slots in ranges]))
+            for ranges in ([], [(0, 0)], [(-1, 1)], [(0, 16385)], [(0, 1), (1, 2)])
+        ),
+    ],
 )
 def test_tokens_that_fit_no_scan_are_refused(token: bytes) -> None:
     """A page token that is truncated, made up or from another scan is a bad request."""
