@@ -15,8 +15,9 @@ the other's disk was then. If a node's data directory never reached that point, 
 
 Rules of this file:
 - the checks are pure functions of two identities, and the connection only carries out their result;
-- HELLO begins with the range of versions, so that two releases without a common version can still say so;
-- a JSON object follows the fixed part of an identity. New facts become new keys, and readers ignore unknown keys;
+- HELLO begins with the range of versions, and REFUSE never changes its layout, so that two releases without a common
+  version can still say so;
+- the fields of `Hello` and `HelloReply` travel with their names, and readers ignore unknown ones;
 - a node without a cluster id is not initialised. It may send and receive only bootstrap RPCs.
 
 Caveat: identities are not secret. Only mutual TLS (`net.tls`) protects against an attacker.
@@ -26,11 +27,13 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import Annotated
 
-import msgspec
+from msgspec import Meta
 
 from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCacheError, UnsupportedVersion, WrongNode
 from raftcache.feature_level import BASE
+from raftcache.formats import U16, U32, U64, Format, JsonFormat, Unsigned
 from raftcache.ids import ClusterId, NodeId
 
 PROTOCOL_VERSION_MIN = 12
@@ -48,7 +51,7 @@ EXPLANATION_BYTES_MAX = 1024
 Address = tuple[str, int]
 
 
-BootPosition = tuple[int, int, int]
+BootPosition = tuple[U64, U64, U64]
 """A point in the history of a node's data directory: a boot id (the random number of one process start), how far the
 log was durable, and how many saves of the votes were durable.
 """
@@ -95,17 +98,17 @@ class PeerIdentity:
     limits.
     """
 
-    cluster: ClusterId
+    cluster: Unsigned[ClusterId]
     """The node's cluster id, or `NO_CLUSTER` until it belongs to a cluster."""
-    node: NodeId
-    incarnation: int
+    node: Annotated[NodeId, Meta(gt=ANY_NODE)]
+    incarnation: U64
     """A counter in the node's data directory that only grows. A value lower than one seen before reveals a restored
     copy.
     """
-    address: Address
-    frame_bytes_max: int
+    address: tuple[Annotated[str, Meta(max_length=HOST_BYTES_MAX)], U16]
+    frame_bytes_max: U32
     """The largest frame payload that the node accepts."""
-    feature_level: int = BASE
+    feature_level: U32 = BASE
     """The newest feature level that the node's release supports."""
     boot_position: BootPosition = NEVER_SEEN
     """The node's current boot id, and how far its log and votes are on disk."""
@@ -118,12 +121,12 @@ class Hello:
     """
 
     identity: PeerIdentity
-    target: NodeId
+    target: Unsigned[NodeId]
     purpose: ConnectionPurpose
     last_seen: BootPosition = NEVER_SEEN
     """The boot id and disk position at which the dialer last saw the target node."""
-    version_min: int = PROTOCOL_VERSION_MIN
-    version_max: int = PROTOCOL_VERSION_MAX
+    version_min: U16 = PROTOCOL_VERSION_MIN
+    version_max: U16 = PROTOCOL_VERSION_MAX
 
 
 @dataclass(slots=True, frozen=True)
@@ -133,7 +136,7 @@ class HelloReply:
     """
 
     identity: PeerIdentity
-    version: int
+    version: U16
     last_seen: BootPosition = NEVER_SEEN
     """The boot id and disk position at which the acceptor last saw the dialer."""
 
@@ -293,66 +296,34 @@ def same_cluster(mine: PeerIdentity, theirs: PeerIdentity) -> bool:
 # --- Encoding ---------------------------------------------------------------------------------------------------------
 
 _VERSIONS = struct.Struct("<HH")
-_IDENTITY = struct.Struct("<QQQIHB")
-"""The fixed part of an identity: cluster, node, incarnation, largest frame payload, port, length of the host name."""
-_TARGET = struct.Struct("<QB")
-"""The part of a HELLO after the versions: the expected node, and the connection's purpose."""
-
-
-class _IdentityExtras(msgspec.Struct):
-    """The extensible JSON part of a handshake message: the newest feature level that the sender supports, how far its
-    disk is, and how far it last saw the receiver's. Later releases may add fields, which this one ignores.
-    """
-
-    feature_level: int
-    boot_position: BootPosition
-    last_seen: BootPosition
-    """The position at which the sender last saw the receiver."""
+_HELLO = Format("a peer's handshake", Hello, ProtocolError)
+HELLO_REPLY = Format("a peer's handshake reply", HelloReply, ProtocolError)
+_LAST_SEEN = JsonFormat("a boot position", BootPosition)
 
 
 def encode_hello(hello: Hello) -> bytes:
     """Returns the payload of the HELLO frame, with which a dialing node begins the handshake."""
-    head = _VERSIONS.pack(hello.version_min, hello.version_max) + _TARGET.pack(hello.target, hello.purpose)
-    return head + _encode_identity(hello.identity, hello.last_seen)
+    return _VERSIONS.pack(hello.version_min, hello.version_max) + _HELLO.encode(hello)
 
 
 def decode_hello(payload: bytes) -> Hello:
     """Decodes the payload of a HELLO frame. Raises: `ProtocolError` if it is malformed; `UnsupportedVersion` if the
     dialer shares no protocol version with this release.
     """
-    try:
-        version_min, version_max = _VERSIONS.unpack_from(payload)
-        if version_min > PROTOCOL_VERSION_MAX or version_max < PROTOCOL_VERSION_MIN:
-            raise UnsupportedVersion(
-                f"a peer speaks the protocol {version_min} to {version_max}; this release speaks "
-                f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}: upgrade the node with the older one"
-            )
-        target, number = _TARGET.unpack_from(payload, _VERSIONS.size)
-        identity, last_seen = _decode_identity(payload, _VERSIONS.size + _TARGET.size)
-        purpose = ConnectionPurpose(number)
-    except (struct.error, ValueError, RecursionError) as error:
-        raise ProtocolError(f"a peer's handshake is malformed: {error}") from None
-    return Hello(identity, NodeId(target), purpose, last_seen, version_min, version_max)
-
-
-def encode_hello_reply(reply: HelloReply) -> bytes:
-    """Returns the payload of the HELLO_REPLY frame, with which a node accepts a handshake."""
-    return _VERSIONS.pack(reply.version, 0) + _encode_identity(reply.identity, reply.last_seen)
-
-
-def decode_hello_reply(payload: bytes) -> HelloReply:
-    """Decodes the payload of a HELLO_REPLY frame. Raises: `ProtocolError` if it is malformed."""
-    try:
-        version, _ = _VERSIONS.unpack_from(payload)
-        identity, last_seen = _decode_identity(payload, _VERSIONS.size)
-    except (struct.error, ValueError, RecursionError) as error:
-        raise ProtocolError(f"a peer's handshake reply is malformed: {error}") from None
-    return HelloReply(identity, version, last_seen)
+    if len(payload) < _VERSIONS.size:
+        raise ProtocolError("a peer's handshake is malformed: it names no versions")
+    version_min, version_max = _VERSIONS.unpack_from(payload)
+    if version_min > PROTOCOL_VERSION_MAX or version_max < PROTOCOL_VERSION_MIN:
+        raise UnsupportedVersion(
+            f"a peer speaks the protocol {version_min} to {version_max}; this release speaks "
+            f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}: upgrade the node with the older one"
+        )
+    return _HELLO.decode(payload[_VERSIONS.size :])
 
 
 def encode_refusal(refusal: HelloRefusal) -> bytes:
     """Returns the payload of the REFUSE frame, with which a node rejects a handshake. A long explanation is cut."""
-    last_seen = b"\0" + msgspec.json.encode(refusal.last_seen) if refusal.last_seen != NEVER_SEEN else b""
+    last_seen = b"\0" + _LAST_SEEN.encode(refusal.last_seen) if refusal.last_seen != NEVER_SEEN else b""
     return bytes([refusal.reason]) + refusal.explanation.encode()[:EXPLANATION_BYTES_MAX] + last_seen
 
 
@@ -364,47 +335,10 @@ def decode_refusal(payload: bytes) -> HelloRefusal:
         return HelloRefusal(
             why,
             explanation.decode(errors="replace"),
-            msgspec.json.decode(last_seen, type=BootPosition) if last_seen else NEVER_SEEN,
+            _LAST_SEEN.decode(last_seen) if last_seen else NEVER_SEEN,
         )
     except (IndexError, ValueError):
         raise ProtocolError("a peer refused the handshake for an unknown reason") from None
-
-
-def _encode_identity(identity: PeerIdentity, last_seen: BootPosition) -> bytes:
-    """Encodes the part that both handshake messages share: the sender's ids, address and limits, and `last_seen`, the
-    process start and log position at which it last saw the receiver.
-    """
-    host, port = identity.address
-    name = host.encode()
-    assert len(name) <= HOST_BYTES_MAX, f"a host name of {len(name)} bytes; the configuration allows {HOST_BYTES_MAX}"
-    numbers = (identity.cluster, identity.node, identity.incarnation, identity.frame_bytes_max, port, len(name))
-    extras = _IdentityExtras(identity.feature_level, identity.boot_position, last_seen)
-    return _IDENTITY.pack(*numbers) + name + msgspec.json.encode(extras)
-
-
-def _decode_identity(payload: bytes, start: int) -> tuple[PeerIdentity, BootPosition]:
-    """Decodes the rest of a handshake message from byte `start`. Returns the sender's identity, and the process start
-    and log position at which the sender last saw this node.
-    """
-    cluster, node, incarnation, frame_bytes_max, port, size = _IDENTITY.unpack_from(payload, start)
-    start += _IDENTITY.size
-    end = start + size
-    if end > len(payload):
-        raise ValueError(f"a host name ends at byte {end} of {len(payload)}")
-    if node == ANY_NODE:
-        raise ValueError("a node has the id 0")
-    host = payload[start:end].decode()
-    extras = msgspec.json.decode(payload[end:], type=_IdentityExtras)
-    identity = PeerIdentity(
-        ClusterId(cluster),
-        NodeId(node),
-        incarnation,
-        (host, port),
-        frame_bytes_max,
-        extras.feature_level,
-        extras.boot_position,
-    )
-    return identity, extras.last_seen
 
 
 DURABLE = struct.Struct("<QQ")

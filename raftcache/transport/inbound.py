@@ -24,6 +24,7 @@ from raftcache.transport.connection import PeerConnection, PeerTraffic
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     DURABLE,
+    HELLO_REPLY,
     NEVER_SEEN,
     Address,
     ConnectionPurpose,
@@ -31,7 +32,6 @@ from raftcache.transport.handshake import (
     HelloRefusal,
     HelloRefusalReason,
     decode_hello,
-    encode_hello_reply,
     encode_refusal,
     same_cluster,
 )
@@ -355,7 +355,7 @@ class InboundConnection:
         self.purpose, self.boot_id = hello.purpose, theirs.boot_position[0]
         self._outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.limits.frame_bytes_max)
         connection.traffic = local.traffic_of(theirs.node)
-        connection.write_frame(FrameType.HELLO_REPLY, encode_hello_reply(verdict))
+        connection.write_frame(FrameType.HELLO_REPLY, HELLO_REPLY.encode(verdict))
         connection.establish(local.settings.limits.frame_bytes_max)
         self.bootstrap_only = not same_cluster(local.identity, theirs)
         if self.bootstrap_only:

@@ -41,11 +41,11 @@ from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     ANY_NODE,
     DURABLE,
+    HELLO_REPLY,
     Address,
     ConnectionPurpose,
     HelloRefusalReason,
     HelloReply,
-    decode_hello_reply,
     decode_refusal,
     encode_hello,
     same_cluster,
@@ -446,7 +446,7 @@ class OutboundLink:
             return
         if frame_type is not FrameType.HELLO_REPLY:
             raise ProtocolError(f"{self._peer} replied to the handshake with a {frame_type.name} frame")
-        reply = decode_hello_reply(payload)
+        reply = HELLO_REPLY.decode(payload)
         local = self._local
         refused = local.check_hello_reply(reply, self.node)
         if refused is None and self.node != ANY_NODE:

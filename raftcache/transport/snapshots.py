@@ -41,9 +41,9 @@ from raftcache.transport.connection import (
 )
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame
 from raftcache.transport.handshake import (
+    HELLO_REPLY,
     Address,
     ConnectionPurpose,
-    decode_hello_reply,
     decode_refusal,
     encode_hello,
     same_cluster,
@@ -484,7 +484,7 @@ def _check_handshake_frame(local: LocalNode, node: NodeId, frame_type: FrameType
         raise decode_refusal(payload).as_error()
     if frame_type is not FrameType.HELLO_REPLY:
         raise ProtocolError(f"node {node} replied to the handshake with a {frame_type.name} frame")
-    reply = decode_hello_reply(payload)
+    reply = HELLO_REPLY.decode(payload)
     refused = local.check_hello_reply(reply, node)
     if refused is not None:
         raise refused

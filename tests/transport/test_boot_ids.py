@@ -11,11 +11,11 @@ from raftcache.ids import NodeId
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
+    HELLO_REPLY,
     PROTOCOL_VERSION_MAX,
     HelloRefusal,
     HelloRefusalReason,
     HelloReply,
-    encode_hello_reply,
     encode_refusal,
 )
 from tests.framework.fakes.clock import ManualClock
@@ -244,7 +244,7 @@ async def test_node_is_taken_for_a_duplicate_only_if_it_is_kept_out_all_the_time
             )
             peer.finish()
         else:
-            peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(manual_identity(2), PROTOCOL_VERSION_MAX)))
+            peer.write(FrameType.HELLO_REPLY, HELLO_REPLY.encode(HelloReply(manual_identity(2), PROTOCOL_VERSION_MAX)))
             await peer.read_messages()
             peer.cut()
         clock.advance_ns(2 * FAST.idle_timeout_ms * NS_PER_MS)

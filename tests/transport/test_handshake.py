@@ -1,15 +1,17 @@
 """The peer handshake: which identities and versions are accepted, and the reason for each refusal."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import msgpack
 
 from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, UnsupportedVersion, WrongNode
 from raftcache.ids import ClusterId, NodeId
 from raftcache.transport.handshake import (
     ANY_NODE,
+    HELLO_REPLY,
     NO_CLUSTER,
     PROTOCOL_VERSION_MAX,
     ConnectionPurpose,
@@ -21,10 +23,8 @@ from raftcache.transport.handshake import (
     check_hello,
     check_hello_reply,
     decode_hello,
-    decode_hello_reply,
     decode_refusal,
     encode_hello,
-    encode_hello_reply,
     encode_refusal,
     same_cluster,
 )
@@ -107,7 +107,7 @@ def test_release_that_also_speaks_newer_versions_is_welcome() -> None:
     """During an upgrade the common version is spoken, and what a newer HELLO says besides is ignored."""
     hello = replace(HELLO, version_max=99)
     assert check_hello(hello, MINE, newest_incarnation=0) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
-    assert decode_hello(encode_hello(hello)[:-1] + b', "new": [1]}') == hello
+    assert decode_hello(encode_hello(hello)[:4] + msgpack.encode(asdict(hello) | {"new": [1]})) == hello
     with pytest.raises(ProtocolError):
         decode_hello(encode_hello(HELLO) + b"new fields")
 
@@ -173,7 +173,7 @@ def test_handshakes_survive_the_wire(identity: PeerIdentity, target: int, purpos
     hello = Hello(identity, NodeId(target), purpose)
     assert decode_hello(encode_hello(hello)) == hello
     reply = HelloReply(identity, PROTOCOL_VERSION_MAX)
-    assert decode_hello_reply(encode_hello_reply(reply)) == reply
+    assert HELLO_REPLY.decode(HELLO_REPLY.encode(reply)) == reply
 
 
 @given(st.data())
@@ -181,8 +181,17 @@ def test_malformed_handshakes_are_refused(data: st.DataObject) -> None:
     """Cut or random bytes raise the declared errors and nothing else."""
     good = encode_hello(HELLO)
     bad = data.draw(st.one_of(st.binary(max_size=80), st.integers(0, len(good) - 1).map(lambda end: good[:end])))
-    for decode in (decode_hello, decode_hello_reply, decode_refusal):
+    for decode in (decode_hello, HELLO_REPLY.decode, decode_refusal):
         try:
             decode(bad)
         except (ProtocolError, UnsupportedVersion):
             pass
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"node": 0}, {"address": ("a", 1 << 16)}, {"address": ("a" * 256, 1)}, {"boot_position": (1, -1, 0)}]
+)
+def test_impossible_identity_is_refused(wrong: dict[str, object]) -> None:
+    """Each field of an identity keeps to its range."""
+    with pytest.raises(ProtocolError, match="malformed"):
+        decode_hello(encode_hello(replace(HELLO, identity=replace(THEIRS, **wrong))))

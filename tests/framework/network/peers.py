@@ -18,6 +18,7 @@ from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame
 from raftcache.transport.handshake import (
     DURABLE,
+    HELLO_REPLY,
     NEVER_SEEN,
     PROTOCOL_VERSION_MAX,
     Address,
@@ -28,7 +29,6 @@ from raftcache.transport.handshake import (
     PeerIdentity,
     decode_hello,
     encode_hello,
-    encode_hello_reply,
     same_cluster,
 )
 from raftcache.transport.local_node import LocalNode, PeerSettings, Respond, identity_of
@@ -228,7 +228,7 @@ class ManualPeer:
         assert frame[0] is FrameType.HELLO
         self.hello = decode_hello(frame[1])
         identity = manual_identity(node, cluster=cluster, frame_bytes_max=frame_bytes_max)
-        self.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(identity, PROTOCOL_VERSION_MAX)))
+        self.write(FrameType.HELLO_REPLY, HELLO_REPLY.encode(HelloReply(identity, PROTOCOL_VERSION_MAX)))
         if self.hello.purpose is ConnectionPurpose.LINK and same_cluster(identity, self.hello.identity):
             await self.read_frame()  # The dialer's DURABLE frame, unless it refuses this reply.
 
