@@ -39,10 +39,8 @@ from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSend
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
-from raftcache.gateway.redis.execution.leader_call import (
-    LeaderCall,
-    encode_leader_call,
-)
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.services import RedisServices

@@ -32,7 +32,8 @@ from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.gateway.redis.execution.command_table import NativeOp
-from raftcache.gateway.redis.execution.leader_call import LeaderCall, decode_leader_result
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
@@ -311,7 +312,6 @@ class LeaderCallSender(Sender):
             request.namespace,
             request.namespaces_epoch,
             client.protocol,
-            deadline_ns,
             request.in_doubt,
             stamp,
             self._watch_versions,
@@ -319,16 +319,17 @@ class LeaderCallSender(Sender):
             hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
             client.access.script_user,
             client.access.script_rights,
+            deadline_ns=deadline_ns,
         )
         context.call_leader(request, call)
 
     def on_response(self, context: SenderContext, request: SlotRequest, response: bytes) -> None:
         """Completes `request` with the leader's encoded `LeaderResult`, and publishes its scripts' messages."""
         context.record_reply_size(request, len(response))
-        result = decode_leader_result(response)
+        result = LEADER_RESULT.decode(response)
         if result.refusal:
             request.in_doubt = False
-            context.on_error(request, refusal(result.refusal))
+            context.on_error(request, refusal(result.refusal.decode("utf-8", "surrogateescape")))
             return
         context.env.stats.count_lookups(request.namespace, hits=result.hits, misses=result.misses)
         if result.forbidden:

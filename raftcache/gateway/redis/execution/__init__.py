@@ -13,7 +13,8 @@ about connections.
 - `key_rights`: checks commands and the calls of scripts against a user's rights on keys and channels.
 - `slot_view`: the keys of a slot, overlaid with the uncommitted writes of a batch and of one call.
 - `collection_pages`: reads the pages of hashes, lists and other collections for a call.
-- `leader_call`: the list of commands that a node sends to a leader, and its result.
+- `leader_call`: a leader call and its result.
+- `leader_codec`: their encoding.
 - `limits`: the limits on the memory and work of a call.
 - `slot_sizes`: estimates before anything is sent whether commands will fit those limits.
 - `pacing`: splits long work into steps, so that the event loop stays responsive.

@@ -17,7 +17,8 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
+from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
+from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.replies import error_text
@@ -189,7 +190,8 @@ class CallBatch:
         """Finishes the batch's only call with `refusal` as its response, and returns the commit that carries that
         response and changes nothing.
         """
-        self.unfinished[0].response = encode_leader_result(LeaderResult([], [], error_text(refusal)))
+        text = error_text(refusal).encode("utf-8", "surrogateescape")
+        self.unfinished[0].response = LEADER_RESULT.encode(LeaderResult([], [], text))
         self.finish_call()
         self.is_refusing = True
         return self.commit_of([], [], stamped=True)

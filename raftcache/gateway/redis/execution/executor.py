@@ -44,9 +44,7 @@ from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
-from raftcache.gateway.redis.execution.leader_call import (
-    decode_leader_call,
-)
+from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView

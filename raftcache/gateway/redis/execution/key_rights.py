@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.execution.command_table import READ, WRITE, RedisCommand
-from raftcache.gateway.redis.protocol.packing import pack, unpack
+from raftcache.gateway.redis.protocol.rpcs import KEY_RIGHTS
 
 KEYSPACE_PREFIX: Final = b"__key"
 """The start of the names of all channels that carry keyspace events."""
@@ -57,20 +57,21 @@ class KeyRights:
 
     def encode(self) -> bytes:
         """Serializes the rights, to be sent along with a script to the shard's leader."""
-        sets = [pack(each.prefixes) for each in (self.readable, self.writable, self.publishable)]
-        return pack([self.user.encode(), self.namespace.encode(), *sets])
+        return KEY_RIGHTS.encode(
+            (self.user, self.namespace, self.readable.prefixes, self.writable.prefixes, self.publishable.prefixes)
+        )
 
 
 def decode_key_rights(data: bytes) -> KeyRights:
     """Parses what `KeyRights.encode` has made. Empty `data` gives rights that allow nothing.
 
-    Raises: `ValueError` or `struct.error` if `data` is malformed.
+    Raises: `MalformedBytes`.
     """
-    user, namespace, readable, writable, publishable = unpack(data or pack([b"", b"", pack([]), pack([]), pack([])]))
+    user, namespace, readable, writable, publishable = KEY_RIGHTS.decode(data) if data else ("", "", [], [], [])
     return KeyRights(
-        user.decode(),
-        namespace.decode(),
-        readable=PrefixSet(unpack(readable)),
-        writable=PrefixSet(unpack(writable)),
-        publishable=PrefixSet(unpack(publishable)),
+        user,
+        namespace,
+        readable=PrefixSet(readable),
+        writable=PrefixSet(writable),
+        publishable=PrefixSet(publishable),
     )

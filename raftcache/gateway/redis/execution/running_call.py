@@ -7,7 +7,8 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.command_table import Steps
-from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
+from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
+from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.shard.rpc.endpoint import OnResponse
@@ -77,9 +78,10 @@ class RunningCall:
     def end(self, view: SlotView) -> None:
         """Ends a run that has no further command: adds the effect of `view` to its batch, and encodes `response`."""
         view.merge()
-        self.response = encode_leader_result(
+        ttl_ms = min(view.ttl_ms, 0xFFFF_FFFF)
+        self.response = LEADER_RESULT.encode(
             LeaderResult(
-                self.replies, view.messages, "", view.hits, view.misses, view.forbidden, view.wait_hint, view.ttl_ms
+                self.replies, view.messages, b"", view.hits, view.misses, view.forbidden, view.wait_hint, ttl_ms
             )
         )
         self.view, self.replies = None, []

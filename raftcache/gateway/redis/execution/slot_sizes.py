@@ -5,7 +5,7 @@ over several slots is refused before any slot is written.
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.command_table import CommandCall
-from raftcache.gateway.redis.execution.leader_call import CALL_HEAD_BYTES, encoded_command_bytes
+from raftcache.gateway.redis.execution.leader_codec import CALL_HEAD_BYTES, encoded_command_bytes
 from raftcache.gateway.redis.execution.limits import check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.ids import Slot

@@ -8,11 +8,15 @@ from typing import Final
 
 from msgspec import Struct
 
+from raftcache.formats import Format
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.rpc.declaration import MessageCodec, Rpc
 
 LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
-"""Runs commands at their slot's leader, by the client's deadline. `execution.leader_call` defines the bytes."""
+"""Runs commands at their slot's leader, by the client's deadline. `execution.leader_codec` makes the bytes."""
+
+KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes]])
+"""The user and namespace of a leader call's `KeyRights`, and its readable, writable and publishable prefixes."""
 
 # --- Broadcasts -------------------------------------------------------------------------------------------------------
 

@@ -264,7 +264,7 @@ def test_a_call_sees_the_default_ttl_of_a_key_that_an_earlier_one_has_created(se
 def batch_of(servers: RedisServers, *retries: bool) -> CallBatch:
     """Returns an empty batch whose queue has one call for each of `retries`, which says whether that call is a retry."""
     gateway = servers.by_node[servers.nodes.lead()].env.gateway
-    call = LeaderCall(SHARD, Slot(0), 0, 0, 2, 0, False, SessionStamp(1, 1, 1), [], [], 0)
+    call = LeaderCall(SHARD, Slot(0), 0, 0, 2, False, SessionStamp(1, 1, 1), [], [], 0)
     runs = [RunningCall(gateway, replace(call, is_retry=each), lambda _: None) for each in retries]
     return CallBatch(call, deque(runs))
 
