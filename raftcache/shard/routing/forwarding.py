@@ -11,15 +11,15 @@ Rules of this file:
 - a payload must parse to its last byte, or `ValueError` is raised. A newer format raises `UnsupportedVersion`.
 """
 
-import struct
 from collections.abc import Callable
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError, UnsupportedVersion
-from raftcache.ids import Index, ShardId, Slot
+from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget, response_full_error
+from raftcache.shard.rpc.messages import FORWARDED_REPLIES, FORWARDED_REQUESTS, ForwardedReply, ForwardedRequest
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
+from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     GetResult,
     ListKeysResult,
@@ -32,23 +32,12 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.telemetry.tracing import Span
 
-FORMAT = 1
 REPLY_BYTES_MAX = 4 << 20
 """The most bytes that are read for one payload of forwarded requests. Its first read is served even if it is larger."""
 WRITE_REPLY_BYTES_MAX = 64 << 20
 """Once the results of one payload exceed this size, further large ones are replaced by errors. A sender plans for at
 most half of it, but cannot know the size of the result that a session has kept for a repeated write.
 """
-_HEADER = struct.Struct("<BII")  # format, shard, count
-_REQUEST = struct.Struct("<BiIQI")  # flags, slot, milliseconds left, epoch of the namespaces, operation bytes
-_STAMP = struct.Struct("<QQQI")
-_TRACEPARENT = struct.Struct("55s")
-_REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
-
-_HAS_STAMP = 1
-_STALE = 2
-_ORDERED = 4
-_TRACED = 8
 
 _MS = 1_000_000
 
@@ -59,26 +48,22 @@ def encode_requests(
     """Encodes `requests`, which all belong to `shard`, as one payload. Deadlines are encoded relative to `now_ns`.
     `spans` has the span of each traced request, below which the receiving node continues the trace.
     """
-    parts = [_HEADER.pack(FORMAT, shard, len(requests))]
+    forwarded = []
     for request in requests:
-        body = encode_operation(request.operation)
-        flags = _STALE if request.consistency is Consistency.STALE else 0
-        if request.stamp is not None:
-            flags |= _HAS_STAMP
-        if request.ordered:
-            flags |= _ORDERED
-        traceparent = spans[request].traceparent() if spans and request in spans else ""
-        if traceparent:
-            flags |= _TRACED
-        left_ms = min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF)
-        parts.append(_REQUEST.pack(flags, request.slot, left_ms, request.namespaces_epoch, len(body)))
-        parts.append(body)
-        if request.stamp is not None:
-            stamp = request.stamp
-            parts.append(_STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user))
-        if traceparent:
-            parts.append(_TRACEPARENT.pack(traceparent.encode()))
-    return b"".join(parts)
+        stamp = request.stamp
+        forwarded.append(
+            ForwardedRequest(
+                encode_operation(request.operation),
+                None if request.slot == SHARD_WIDE else request.slot,
+                min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF),
+                None if stamp is None else (stamp.session, stamp.sequence, stamp.first_unacked, stamp.user),
+                request.consistency is Consistency.STALE,
+                request.ordered,
+                request.namespaces_epoch,
+                spans[request].traceparent() if spans and request in spans else "",
+            )
+        )
+    return FORWARDED_REQUESTS.encode((shard, forwarded))
 
 
 def decode_requests(
@@ -92,49 +77,27 @@ def decode_requests(
 
     Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
-    shard_number, count = _read_header(payload)
-    shard = ShardId(shard_number)
-    at = _HEADER.size
+    shard, forwarded = FORWARDED_REQUESTS.decode(memoryview(payload))
     budget = ResponseBudget(REPLY_BYTES_MAX, is_congested)
     requests = []
-    try:
-        for position in range(count):
-            flags, slot, left_ms, namespaces_epoch, size = _REQUEST.unpack_from(payload, at)
-            at += _REQUEST.size
-            if at + size > len(payload):
-                raise ValueError("a forwarded operation is cut short")
-            operation = decode_operation(payload[at : at + size])
-            at += size
-            stamp = None
-            if flags & _HAS_STAMP:
-                stamp = SessionStamp(*_STAMP.unpack_from(payload, at))
-                at += _STAMP.size
-            traceparent = ""
-            if flags & _TRACED:
-                traceparent = _TRACEPARENT.unpack_from(payload, at)[0].decode("ascii")
-                at += _TRACEPARENT.size
-            if not (0 <= slot < SLOT_COUNT or slot == SHARD_WIDE):
-                raise ValueError(f"a forwarded request is for slot {slot}")
-            requests.append(
-                Request(
-                    token=position,
-                    operation=operation,
-                    slot=Slot(slot),
-                    deadline_ns=now_ns + left_ms * _MS,
-                    shard=shard,
-                    stamp=stamp,
-                    consistency=Consistency.STALE if flags & _STALE else Consistency.LINEARIZABLE,
-                    local_only=True,
-                    ordered=bool(flags & _ORDERED),
-                    response_budget=budget,
-                    namespaces_epoch=namespaces_epoch,
-                    traceparent=traceparent,
-                )
+    for position, each in enumerate(forwarded):
+        slot, stamp = each.slot, each.stamp
+        requests.append(
+            Request(
+                token=position,
+                operation=decode_operation(each.operation),
+                slot=SHARD_WIDE if slot is None else slot,
+                deadline_ns=now_ns + each.timeout_ms * _MS,
+                shard=shard,
+                stamp=None if stamp is None else SessionStamp(*stamp),
+                consistency=Consistency.STALE if each.is_stale else Consistency.LINEARIZABLE,
+                local_only=True,
+                ordered=each.ordered,
+                response_budget=budget,
+                namespaces_epoch=each.namespaces_epoch,
+                traceparent=each.traceparent,
             )
-    except struct.error as error:
-        raise ValueError(f"a forwarded list of requests is cut short: {error}") from error
-    if at != len(payload):
-        raise ValueError(f"a forwarded list of requests has {len(payload) - at} trailing bytes")
+        )
     return shard, requests
 
 
@@ -158,11 +121,8 @@ def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> b
                 break
             size += len(again) - len(bodies[at])
             bodies[at] = again
-    parts = [_HEADER.pack(FORMAT, shard, len(replies))]
-    for reply, body in zip(ordered, bodies, strict=True):
-        parts.append(_REPLY.pack(reply.index, min(reply.age_ms, 0xFFFFFFFF), len(body)))
-        parts.append(body)
-    return b"".join(parts)
+    forwarded = [ForwardedReply(bodies[at], reply.index, reply.age_ms) for at, reply in enumerate(ordered)]
+    return FORWARDED_REPLIES.encode((shard, forwarded))
 
 
 def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
@@ -170,23 +130,13 @@ def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
 
     Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
-    shard_number, count = _read_header(payload)
-    if count != len(requests):
-        raise ValueError(f"{count} replies to {len(requests)} requests")
-    at = _HEADER.size
-    replies = []
-    try:
-        for request in requests:
-            index, age_ms, size = _REPLY.unpack_from(payload, at)
-            at += _REPLY.size
-            outcome = decode_outcome(payload[at : at + size])
-            at += size
-            replies.append(Reply(request.token, outcome, ShardId(shard_number), Index(index), age_ms))
-    except struct.error as error:
-        raise ValueError(f"a list of replies is cut short: {error}") from error
-    if at != len(payload):
-        raise ValueError(f"a list of replies has {len(payload) - at} trailing bytes")
-    return replies
+    shard, forwarded = FORWARDED_REPLIES.decode(memoryview(payload))
+    if len(forwarded) != len(requests):
+        raise ValueError(f"{len(forwarded)} replies to {len(requests)} requests")
+    return [
+        Reply(requests[at].token, decode_outcome(each.outcome), shard, each.index, each.age_ms)
+        for at, each in enumerate(forwarded)
+    ]
 
 
 class ForwardedReplySink:
@@ -240,18 +190,3 @@ def _position(reply: Reply) -> int:
     """Returns the position that a reply's request had in its forwarded payload, by which the replies are sorted."""
     assert isinstance(reply.token, int), f"a forwarded request's token is its position, not {reply.token!r}"
     return reply.token
-
-
-def _read_header(payload: bytes) -> tuple[int, int]:
-    """Returns the shard and the number of items from a payload's header.
-
-    Raises: `ValueError` if the payload is too short; `UnsupportedVersion` if its format is newer.
-    """
-    if len(payload) < _HEADER.size:
-        raise ValueError(f"a forwarded list of {len(payload)} bytes is shorter than its head")
-    version, shard, count = _HEADER.unpack_from(payload)
-    if version > FORMAT:
-        raise UnsupportedVersion(
-            f"another node forwards in format {version}, this release reads up to {FORMAT}: finish the upgrade"
-        )
-    return shard, count

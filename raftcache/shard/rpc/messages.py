@@ -9,17 +9,48 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
-from raftcache.formats import U8, U64
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.formats import U8, U32, U64, Format, Packed, Unsigned, Unsigned32, VersionedFormat
+from raftcache.ids import Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term, UserId
 from raftcache.raft.messages import EntryKind
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation
 
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
 FORWARD: Final = Rpc(1, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
-"""Forwards client requests to a node with a replica of their shard. `routing.forwarding` defines the bytes."""
+"""Forwards client requests to a node with a replica of their shard. `routing.forwarding` makes the bytes."""
+
+
+class ForwardedRequest(Packed, gc=False):
+    """A `Request` on its way to another node."""
+
+    operation: bytes
+    slot: Annotated[Slot, Meta(ge=0, lt=SLOT_COUNT)] | None
+    """None stands for `SHARD_WIDE`."""
+    timeout_ms: U32
+    stamp: tuple[U64, U64, U64, Unsigned32[UserId]] | None
+    is_stale: bool
+    ordered: bool
+    namespaces_epoch: U64
+    traceparent: Annotated[str, Meta(max_length=55)]
+
+
+class ForwardedReply(Packed, gc=False):
+    """A `Reply` on its way back."""
+
+    outcome: bytes
+    index: Unsigned[Index]
+    age_ms: U64
+
+
+FORWARDED_REQUESTS: Final = VersionedFormat(
+    "a forwarded list of requests", tuple[Unsigned32[ShardId], list[ForwardedRequest]], version=2
+)
+FORWARDED_REPLIES: Final = VersionedFormat(
+    "a list of replies", tuple[Unsigned32[ShardId], list[ForwardedReply]], version=2
+)
 
 FIND_LEADER: Final = Rpc(6, ShardId, NodeId | None, timeout_ms=1000)
 """Returns the node that leads a shard, or None if the receiver does not know. After an election timeout without a
@@ -212,6 +243,12 @@ leads. Returns its replicas that have applied the list, or None if the node itse
 """
 
 # --- Watches ----------------------------------------------------------------------------------------------------------
+
+
+HISTORY_PAGE: Final = Format(
+    "a page of changes", list[tuple[ChangeKind, U32, bytes, Unsigned[Revision], bytes | None, bytes | None]]
+)
+"""The fields of each `Change` of a page. Its bytes are sent in pieces."""
 
 
 class HistoryRequest(Struct):

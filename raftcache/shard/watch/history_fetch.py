@@ -14,19 +14,20 @@ Rules of this file:
   parent. These *ancestors* get no more changes, so any replica that has a page serves it, also without a leader.
 """
 
-import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from raftcache.errors import Compacted, RaftCacheError, Unavailable
+from raftcache.formats import MalformedBytes
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.rpc.messages import (
     FETCH_HISTORY,
+    HISTORY_PAGE,
     PUSH_COMMITS,
     HistoryCompacted,
     HistoryInParent,
@@ -36,7 +37,7 @@ from raftcache.shard.rpc.messages import (
 )
 from raftcache.shard.watch.history import HistoryPage, WatchHistories
 from raftcache.statemachine.model.slots import SlotRanges
-from raftcache.statemachine.tables.changes import Change, ChangeKind
+from raftcache.statemachine.tables.changes import Change
 
 PUSH_COMMITS_TICKS: Final = 30
 """For how many ticks a leader announces commits at once after a follower has requested it. The request is repeated
@@ -47,7 +48,6 @@ PAGES_PER_RESPONSE: Final = 8
 round trip: some 2,000 overwrites of 100 bytes.
 """
 
-_CHANGE: Final = struct.Struct("<BIQIII")
 
 _OnPiece = Callable[[HistoryResponse | RaftCacheError], None]
 
@@ -283,28 +283,13 @@ def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
 
 
 def _encode(changes: list[Change]) -> bytes:
-    """Returns a page of key changes as bytes for another node: the kind, namespace, revision, key, and old and new
-    record of each.
-    """
-    parts: list[bytes] = []
-    for change in changes:
-        key, old, new = change.key, change.old or b"", change.new or b""
-        head = _CHANGE.pack(change.kind, change.namespace, change.revision, len(key), len(old), len(new))
-        parts += (head, key, old, new)
-    return b"".join(parts)
+    """Returns a page of changes as bytes for another node."""
+    return HISTORY_PAGE.encode([(of.kind, of.namespace, of.key, of.revision, of.old, of.new) for of in changes])
 
 
 def _decode(data: bytes) -> list[Change] | None:
     """Returns the changes of an encoded page, or None if it is malformed."""
-    changes, at = [], 0
     try:
-        while at < len(data):
-            kind, namespace, revision, key_bytes, old_bytes, new_bytes = _CHANGE.unpack_from(data, at)
-            key_at = at + _CHANGE.size
-            old_at, new_at = key_at + key_bytes, key_at + key_bytes + old_bytes
-            at = new_at + new_bytes
-            old, new = data[old_at:new_at] or None, data[new_at:at] or None
-            changes.append(Change(ChangeKind(kind), namespace, data[key_at:old_at], revision, old, new))
-    except (struct.error, ValueError):
+        return [Change(*fields) for fields in HISTORY_PAGE.decode(data)]
+    except MalformedBytes:
         return None
-    return changes if at == len(data) else None

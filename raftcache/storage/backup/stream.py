@@ -20,11 +20,11 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate, pairwise
 from operator import add, itemgetter
 
-import msgspec
 import zstandard
 from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
+from raftcache.formats import JsonFormat
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
@@ -101,6 +101,9 @@ class BackupShardHeader:
         )
 
 
+_HEADER = JsonFormat("the header of a shard's backup", BackupShardHeader, Corruption)
+
+
 @dataclass(slots=True)
 class BackupBlock:
     """One compressed block of a shard's backup stream, with its uncompressed size and its record count."""
@@ -112,7 +115,7 @@ class BackupBlock:
 
     def head(self) -> BackupShardHeader:
         """Decodes this block as the shard header, which is the first block of a stream. Raises: `Corruption`."""
-        return msgspec.json.decode(self._plain(), type=BackupShardHeader)
+        return _HEADER.decode(self._plain())
 
     def columns(self) -> Columns:
         """Decompresses a block of records, and returns its keys and its records as two lists. Raises: `Corruption`."""

@@ -141,10 +141,10 @@ def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -
 
 
 def test_newer_formats_are_refused_as_such() -> None:
-    """A payload of a newer format raises `UnsupportedVersion`, which advises to finish the upgrade."""
+    """A payload of a newer format raises `UnsupportedVersion`, which advises an upgrade."""
     payload = bytearray(encode_requests(SHARD, [], 0))
     payload[0] = 9
-    with pytest.raises(UnsupportedVersion, match="finish the upgrade"):
+    with pytest.raises(UnsupportedVersion, match="upgrade this node"):
         decode_requests(bytes(payload), 0)
 
 
