@@ -18,7 +18,13 @@ from urllib.parse import quote
 
 import grpc
 
-from raftcache.client.flows.failure import CallFailure, attempt_timed_out, failure_from_status, never_sent
+from raftcache.client.flows.failure import (
+    CallFailure,
+    attempt_timed_out,
+    failure_from_status,
+    never_sent,
+    stream_refused,
+)
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.options import ClientOptions, Tls, request_metadata
 from raftcache.client.transport.http2 import reconnect
@@ -32,8 +38,9 @@ from raftcache.net.http2 import grpc_wire
 DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 NEVER_CONNECTED: Final = "failed to connect to all addresses"
-"""The start of the message by which grpcio reports a call that found no connection. If the message changes, the outcome
-of such a call counts as unknown, which is safe.
+STREAM_REFUSED: Final = "Received RST_STREAM with error code 7"
+"""By these texts grpcio reports a call that found no connection, and one that the node refused unread. If they change,
+the outcome of such a call counts as unknown, which is safe.
 """
 CONNECT_SECONDS: Final = 1.5 * reconnect.CONNECT_SECONDS
 FAILOVER_DELAY_SECONDS: Final = 1.5 * reconnect.FAILOVER_DELAY_SECONDS
@@ -121,6 +128,8 @@ class GrpcioTransport:
         failure = failure_from_call(endpoint, error)
         if failure.timed_out or failure.unreachable:
             self._channels.pop(endpoint).close()
+            if STREAM_REFUSED in (error.details() or ""):
+                return stream_refused(endpoint)
         return failure
 
 

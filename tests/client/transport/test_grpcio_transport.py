@@ -17,9 +17,11 @@ from raftcache.client.flows.steps import ClientCall
 from raftcache.client.transport import grpcio_transport
 from raftcache.client.transport.grpcio_transport import GrpcioTransport
 from raftcache.errors import ConfigError, Unauthenticated
+from raftcache.net.http2.errors import REFUSED_STREAM
+from raftcache.net.http2.stream import Http2Stream
 from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, WHO_KNOWS, call, outcome
 from tests.framework.network.certificates import Authority
-from tests.framework.network.raw_http2_node import OK_BODY, WireNode, answering, silent, when_complete, wire_node
+from tests.framework.network.raw_http2_node import OK_BODY, Peer, WireNode, answering, silent, when_complete, wire_node
 
 
 async def send(one: ClientCall, tls: Tls | None = None) -> Any:
@@ -82,6 +84,19 @@ async def test_a_connection_is_kept_until_a_call_gets_no_response() -> None:
             node.on_event = when_complete(lambda peer, _: peer.transport.abort())
             assert WHO_KNOWS == outcome(await asyncio.to_thread(transport.call, call(node.endpoint)))
     assert 2 == len(node.peers)
+
+
+async def test_a_refused_stream_has_no_effect() -> None:
+    """The node has not begun such a call, so its outcome must not count as unknown."""
+    async with wire_node() as node:
+
+        def refuse(peer: Peer, stream: Http2Stream) -> None:
+            peer.http2.reset(stream, REFUSED_STREAM)
+
+        with closing(GrpcioTransport(OPTIONS)) as transport:
+            assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+            node.on_event = when_complete(refuse)
+            assert NO_EFFECT == outcome(await asyncio.to_thread(transport.call, call(node.endpoint)))
 
 
 async def test_the_authority_is_the_given_one_or_the_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
