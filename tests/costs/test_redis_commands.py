@@ -48,7 +48,7 @@ from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, R
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
 """In one step. The longest one commits a call with the most keys; `benchmarks/cpu/request_costs.py` measures its CPU time."""
-TURN_NS = 2_000
+TURN_US = 2
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
 SCRIPT_ARGUMENTS = 320
 """Reduced by less than `SCALE`. Their product with the size of a value must still exceed the bound on memory."""
@@ -156,12 +156,12 @@ def one_node(turn_us: int, kind: str = DEFAULT_KIND) -> RedisServers:
 
 @pytest.fixture(scope="module")
 def servers(scaled: None) -> RedisServers:
-    return one_node(TURN_NS)
+    return one_node(TURN_US)
 
 
 @pytest.fixture(scope="module")
 def collection_servers(scaled: None) -> RedisServers:
-    return one_node(TURN_NS, kind="pinned")
+    return one_node(TURN_US, kind="pinned")
 
 
 def send(servers: RedisServers, data: bytes, *, cluster_port: bool = False) -> Reader:
@@ -350,7 +350,7 @@ def test_commands_together_are_done_in_short_steps_and_little_memory(servers: Re
 @pytest.mark.usefixtures("scaled")
 def test_the_longest_deletes_are_done_in_short_steps() -> None:
     """A pinned database applies such a request as one command, which must pause between its keys."""
-    servers = one_node(TURN_NS, kind="pinned")
+    servers = one_node(TURN_US, kind="pinned")
     assert {} == too_costly(servers, delete_loads(SIZES))
 
 
