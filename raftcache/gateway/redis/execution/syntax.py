@@ -34,23 +34,24 @@ class ArgumentReader:
         """The command's name in the table, for the texts of errors."""
         self.arguments = arguments
         self._at = at
+        self._end = len(arguments)
         self._reserved = reserved
         """The number of last arguments that `rest` leaves to later parts of the syntax."""
         self._peeked: bytes | None = None
 
     def left(self) -> int:
         """Returns the number of unread arguments."""
-        return len(self.arguments) - self._at
+        return self._end - self._at
 
     def peek(self) -> bytes:
         """Returns the next argument as a keyword without taking it, or b"" at the end."""
         if self._peeked is None:
-            self._peeked = keyword(self.arguments[self._at]) if self.left() else b""
+            self._peeked = keyword(self.arguments[self._at]) if self._at < self._end else b""
         return self._peeked
 
     def accept(self, option: bytes, operands: int = 0) -> bool:
         """Takes the keyword `option` if it is next and at least `operands` arguments follow. Returns whether it did."""
-        if self.peek() != option or self.left() <= operands:
+        if self.peek() != option or self._at + operands >= self._end:
             return False
         self.take()
         return True
@@ -58,11 +59,14 @@ class ArgumentReader:
     def accept_any(self, options: Container[bytes], operands: int = 0) -> bytes:
         """Does what `accept` does for any of `options`. Returns the keyword that it took, or b""."""
         option = self.peek()
-        return option if option in options and self.accept(option, operands) else b""
+        if option not in options or self._at + operands >= self._end:
+            return b""
+        self.take()
+        return option
 
     def take(self) -> bytes:
         """Takes the next argument. Raises: `CommandError` at the end."""
-        if not self.left():
+        if self._at == self._end:
             raise CommandError(SYNTAX_ERROR)
         self._at += 1
         self._peeked = None
