@@ -263,8 +263,11 @@ class CommandParser:
 
     def call(self, function: Callable[..., T], arguments: list[bytes], context: object = None) -> T:
         """Calls `function` with `context`, if there is one, and the parsed arguments. Raises: `CommandError`."""
-        parts, reader = self._parts, ArgumentReader(self._name, arguments, self._first, self._reserved)
-        # Compiled, a call with `*` takes 0.2 us longer, which is 2 % of a GET.
+        # Compiled, a reader and a call with `*` take about 0.1 us each, which is 1 % of a GET.
+        parts = self._parts
+        if context is None and len(parts) == 1 and parts[0].read is None:
+            return function(arguments[self._first])
+        reader = ArgumentReader(self._name, arguments, self._first, self._reserved)
         first = parts[0].take(reader) if context is None else context
         left = len(parts) - int(context is None)
         if left == 0:
