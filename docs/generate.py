@@ -2,6 +2,7 @@
 
 Python reference          signatures and docstrings of what `raftcache` exports
 gRPC and admin reference  comments of the .proto files
+settings, sample file     their declarations in `raftcache/config/settings.py` and `raftcache/catalog/settings.py`
 metrics and events        their tables in `raftcache/telemetry/names.py`
 alerts and dashboard      the same tables, by `deploy/monitoring/`
 figures                   one committed benchmark run (`benchmarks/report/published.py`)
@@ -27,6 +28,10 @@ from benchmarks.report import published  # noqa: E402
 from deploy.monitoring.alerts import ALERTS, rules  # noqa: E402
 from deploy.monitoring.dashboard import dashboard  # noqa: E402
 from faults.campaigns import results  # noqa: E402
+from raftcache.catalog.settings import PUBLIC_SETTINGS, defaults_as_text  # noqa: E402
+from raftcache.config.load import public_fields  # noqa: E402
+from raftcache.config.settings import setting_of  # noqa: E402
+from raftcache.config.show import allowed_values, sample, toml_value  # noqa: E402
 from raftcache.errors import RaftCacheError  # noqa: E402
 from raftcache.telemetry.names import EVENTS, METRICS  # noqa: E402
 
@@ -51,6 +56,8 @@ def pages() -> dict[Path, str]:
             {"raftcache/admin/v1/admin.proto": "Calls", "raftcache/admin/v1/auth.proto": "Access control"},
         ),
         TOP / "docs/operating/metrics-and-events.md": metrics_and_events(),
+        TOP / "docs/operating/settings-reference.md": settings_reference(),
+        TOP / "deploy/raftcache.toml": sample(),
         TOP / "docs/operating/alerts.md": alerts(),
         TOP / "deploy/monitoring/alerts.yaml": rules(),
         TOP / "deploy/helm/raftcache/files/alerts.yaml": rules(),
@@ -211,6 +218,37 @@ def _linked(type_: str, known: set[str]) -> list[str]:
     """A type as a cell, with links to messages of the page; no cell for the values of an enum, which have none."""
     linked = re.sub(r"\w+", lambda word: f"[{word[0]}](#{word[0].lower()})" if word[0] in known else word[0], type_)
     return [linked] if linked else []
+
+
+# --- Settings ---------------------------------------------------------------------------------------------------------
+
+
+def settings_reference() -> str:
+    """Returns the page of all public settings, those of a node and those of the cluster."""
+    head = ("setting", "default", "meaning")
+    parts = [
+        "# Settings reference\n\nWhere settings come from, and which ones matter: [Settings](settings.md).\n",
+        "## Each node\n\nA node reads these at its start.\n",
+    ]
+    for section, items in public_fields().items():
+        rows = []
+        for key, item in items.items():
+            setting = setting_of(item)
+            per_port = " It may [differ by port](ports.md#different-settings-for-one-port)." if setting.ports else ""
+            meaning = setting.description + allowed_values(setting) + per_port
+            rows.append((f"`{section}.{key}`", f"`{toml_value(setting, item.default)}`", meaning))
+        parts += [f"### {section}\n", table(head, rows)]
+    defaults = defaults_as_text()
+    rows = [
+        (
+            f"`{name}`",
+            f"`{defaults[name]}`",
+            each.description + (f" {each.allowed}." if each.unit != "switch" and name != "replicas" else ""),
+        )
+        for name, each in PUBLIC_SETTINGS.items()
+    ]
+    parts.append("## The whole cluster\n\n`raftcache cluster set NAME VALUE` changes these while the cluster runs.\n")
+    return "\n".join([*parts, table(head, rows)])
 
 
 # --- Metrics and events -----------------------------------------------------------------------------------------------

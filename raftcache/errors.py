@@ -74,7 +74,7 @@ class InvalidRequest(RaftCacheError):
 
 
 class KeyTooLong(InvalidRequest):
-    """The key to write is longer than `limits.key_bytes_max`."""
+    """The key to write is longer than 64 KiB."""
 
     reason = "KEY_TOO_LONG"
 
@@ -86,7 +86,7 @@ class ValueTooLarge(InvalidRequest):
 
 
 class BatchTooLarge(InvalidRequest):
-    """The batch exceeds `limits.batch_operations_max` or `limits.batch_bytes_max`."""
+    """The batch or transaction has too many operations or bytes."""
 
     reason = "BATCH_TOO_LARGE"
 

@@ -1,12 +1,13 @@
 """The cluster-wide settings. They are stored in the cluster metadata, and `raftcache cluster set` changes them at run
 time.
 
-A node may act on an old copy for a while, so nothing may depend on all nodes changing at once. A new setting needs a
-field in `ClusterSettings` and a row in `SETTINGS`.
+A node may act on an old copy for a while, so nothing may depend on all nodes changing at once. A new setting is a
+field of `ClusterSettings`, and public or internal by the rule of `raftcache.config.settings`.
 """
 
+from collections.abc import Container
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from raftcache.config.quantities import GIB, MIB, TIB, format_duration, format_size, parse_duration, parse_size
@@ -21,60 +22,6 @@ _UNIT_ADVICE: Final = {"ms": "s for seconds, or use ms, m, h or d", "bytes": "B 
 
 
 @dataclass(slots=True, frozen=True)
-class ClusterSettings:
-    """The settings that apply to the whole cluster and can be changed while it runs."""
-
-    replicas: int = 3
-    """The replica count: how many voters each shard, the catalog included, should have. If the nodes do not allow that
-    many, `ClusterMetadata.voters_per_shard` says how many they do.
-    """
-    read_leases: bool = False
-    """Whether a leader serves linearizable reads under its leader lease, without a round of heartbeats (thesis
-    §6.4.1).
-    """
-    heal: bool = True
-    """Whether the replicas of dead nodes are rebuilt on other nodes automatically."""
-    heal_after_ms: int = 10 * MINUTE_MS
-    """How long a node must be unreachable before it counts as dead and its replicas are rebuilt. The default outlasts a
-    reboot.
-    """
-    heal_limit_percent: int = 40
-    """The percentage of unreachable nodes above which no replica is moved automatically. The default still heals the
-    loss of one zone of three, or of two nodes of five.
-    """
-    balance: bool = True
-    """Whether replicas are moved automatically to spread them over failure domains and evenly over the nodes."""
-    balance_leaders: bool = True
-    """Whether the shards' preferred leaders are spread evenly over the nodes, and moved off nodes that lag."""
-    balance_after_ms: int = MINUTE_MS
-    """How long balancing waits after a node has joined or an operator has changed the cluster. Request rates are
-    averaged over the same time.
-    """
-    balance_pin_ms: int = DAY_MS
-    """How long balancing leaves a shard's replicas alone after an operator has placed one of them."""
-    split: bool = True
-    """Whether shards are split automatically: by size, by load, and for nodes that lead none."""
-    split_size_bytes: int = 2 * GIB
-    """The size above which a shard is split automatically. It bounds what one replica move or rebuild copies."""
-    split_retention_ms: int = 10 * MINUTE_MS
-    """How long a shard that was split is kept. It tells clients whether their last writes to it took effect, and has
-    the changes that slow watchers still need. Its data takes disk space for as long.
-    """
-    client_cache: bool = True
-    """Whether clients may keep copies of keys in their own memory, for which writers must then wait."""
-    client_cache_delegation_ms: int = 2_000
-    """The longest time for which a write waits for a caching client that does not respond."""
-    client_cache_copies_max: int = 200_000
-    """The most copies of keys that the leaders of one node give to clients. One client gets at most a quarter."""
-    client_cache_clients_max: int = 1_024
-    """The most caching clients of one node."""
-    jobs_moves_max: int = 8
-    """The maximum number of replica moves that run at once in the cluster. With 0, no new move begins."""
-    jobs_bytes_per_second: int = 0
-    """The limit on the rate at which replica moves and splits copy data. With 0, only each node's own limit applies."""
-
-
-@dataclass(slots=True, frozen=True)
 class _SettingFormat:
     """The unit and the allowed range of one cluster setting. It converts between the stored value and the text that
     operators write.
@@ -82,10 +29,17 @@ class _SettingFormat:
 
     field: str
     """The name of the field in `ClusterSettings`."""
-    unit: str = "switch"
+    unit: str
     """`switch` for on or off, `ms`, `bytes`, `%`, or empty for a plain number."""
-    minimum: int = 0
-    maximum: int = 1
+    minimum: int
+    maximum: int
+    description: str
+    """The text for operators. An internal setting has none."""
+
+    @property
+    def allowed(self) -> str:
+        """The range of values, as operators write them."""
+        return "on or off" if self.unit == "switch" else f"{self.format(self.minimum)} to {self.format(self.maximum)}"
 
     def format(self, value: int) -> str:
         """Returns the value as operators write it, such as `on`, `10m` or `40%`."""
@@ -122,34 +76,161 @@ class _SettingFormat:
                 if self.unit == "switch":
                     return text == "on"
                 return number
-        allowed = (
-            "on or off" if self.unit == "switch" else f"{self.format(self.minimum)} to {self.format(self.maximum)}"
-        )
-        raise InvalidRequest(f"{name} is {allowed}, not {text!r}", metadata={"field": "value"})
+        raise InvalidRequest(f"{name} is {self.allowed}, not {text!r}", metadata={"field": "value"})
 
 
-SETTINGS: Final = {
-    "replicas": _SettingFormat("replicas", "", REPLICA_COUNTS[0], REPLICA_COUNTS[-1]),
-    "read-leases": _SettingFormat("read_leases"),
-    "heal": _SettingFormat("heal"),
-    "heal.after": _SettingFormat("heal_after_ms", "ms", 1_000, YEAR_MS),
-    "heal.limit": _SettingFormat("heal_limit_percent", "%", 0, 100),
-    "balance": _SettingFormat("balance"),
-    "balance.leaders": _SettingFormat("balance_leaders"),
-    "balance.after": _SettingFormat("balance_after_ms", "ms", 1_000, DAY_MS),
-    "balance.pin": _SettingFormat("balance_pin_ms", "ms", 0, YEAR_MS),
-    "split": _SettingFormat("split"),
-    "split.size": _SettingFormat("split_size_bytes", "bytes", MIB, TIB),
-    "split.retention": _SettingFormat("split_retention_ms", "ms", 1_000, DAY_MS),
-    "client-cache": _SettingFormat("client_cache"),
-    # A write must outlast an election and one delegation within the default timeout of 5 s.
-    "client-cache.delegation": _SettingFormat("client_cache_delegation_ms", "ms", 500, 3_000),
-    "client-cache.copies-max": _SettingFormat("client_cache_copies_max", "", 0, 2_000_000),
-    "client-cache.clients-max": _SettingFormat("client_cache_clients_max", "", 0, 16_384),
-    "jobs.moves-max": _SettingFormat("jobs_moves_max", "", 0, 256),
-    "jobs.bytes-per-second": _SettingFormat("jobs_bytes_per_second", "bytes", 0, TIB),
+def _declare(
+    name: str, unit: str = "switch", minimum: int = 0, maximum: int = 1, *, description: str = ""
+) -> dict[str, Any]:
+    """Returns the metadata of the field for the setting that operators call `name`."""
+    return {"name": name, "format": (unit, minimum, maximum, description)}
+
+
+@dataclass(slots=True, frozen=True)
+class ClusterSettings:
+    """The settings that apply to the whole cluster and can be changed while it runs."""
+
+    replicas: int = field(
+        default=3,
+        metadata=_declare(
+            "replicas",
+            "",
+            REPLICA_COUNTS[0],
+            REPLICA_COUNTS[-1],
+            description="The number of replicas of every shard, the catalog included: 1, 3, 5 or 7. Shards have "
+            "fewer if the hosts or zones do not allow that many.",
+        ),
+    )
+    read_leases: bool = field(
+        default=False,
+        metadata=_declare(
+            "read-leases",
+            description="Whether a leader serves linearizable reads under its lease, without contacting other "
+            "nodes (Raft thesis, section 6.4.1). A single read then takes a third of the time, but is "
+            "safe only while the clocks run.",
+        ),
+    )
+    heal: bool = field(
+        default=True,
+        metadata=_declare(
+            "heal", description="Whether the replicas of dead nodes are rebuilt on other nodes automatically."
+        ),
+    )
+    heal_after_ms: int = field(
+        default=10 * MINUTE_MS,
+        metadata=_declare(
+            "heal.after",
+            "ms",
+            1_000,
+            YEAR_MS,
+            description="How long a node must be unreachable before it counts as dead and its replicas are "
+            "rebuilt. The default outlasts a reboot.",
+        ),
+    )
+    heal_limit_percent: int = field(
+        default=40,
+        metadata=_declare(
+            "heal.limit",
+            "%",
+            0,
+            100,
+            description="The percentage of unreachable nodes above which no replica is moved automatically. The "
+            "default still heals the loss of one zone of three, or of two nodes of five.",
+        ),
+    )
+    balance: bool = field(
+        default=True,
+        metadata=_declare(
+            "balance",
+            description="Whether replicas are moved automatically to spread them over failure domains and evenly "
+            "over the nodes.",
+        ),
+    )
+    balance_leaders: bool = field(
+        default=True,
+        metadata=_declare(
+            "balance.leaders",
+            description="Whether the shards' preferred leaders are spread evenly over the nodes, and moved off "
+            "nodes that lag.",
+        ),
+    )
+    balance_after_ms: int = field(default=MINUTE_MS, metadata=_declare("balance.after", "ms", 1_000, DAY_MS))
+    """How long balancing waits after a node has joined or an operator has changed the cluster. Request rates are
+    averaged over the same time.
+    """
+    balance_pin_ms: int = field(default=DAY_MS, metadata=_declare("balance.pin", "ms", 0, YEAR_MS))
+    """How long balancing leaves a shard's replicas alone after an operator has placed one of them."""
+    split: bool = field(
+        default=True,
+        metadata=_declare(
+            "split",
+            description="Whether shards are split automatically: by size, by load, and for nodes that lead none.",
+        ),
+    )
+    split_size_bytes: int = field(
+        default=2 * GIB,
+        metadata=_declare(
+            "split.size",
+            "bytes",
+            MIB,
+            TIB,
+            description="The size above which a shard is split automatically. It bounds what one replica move or "
+            "rebuild copies.",
+        ),
+    )
+    split_retention_ms: int = field(default=10 * MINUTE_MS, metadata=_declare("split.retention", "ms", 1_000, DAY_MS))
+    """How long a shard that was split is kept. It tells clients whether their last writes to it took effect, and has
+    the changes that slow watchers still need. Its data takes disk space for as long.
+    """
+    client_cache: bool = field(
+        default=True,
+        metadata=_declare(
+            "client-cache",
+            description="Whether clients may keep copies of keys in their own memory, for which writers must then "
+            "wait.",
+        ),
+    )
+    client_cache_delegation_ms: int = field(
+        default=2_000, metadata=_declare("client-cache.delegation", "ms", 500, 3_000)
+    )
+    """The longest time for which a write waits for a caching client that does not respond. A write must outlast an
+    election and one delegation within the default timeout of 5 s.
+    """
+    client_cache_copies_max: int = field(
+        default=200_000, metadata=_declare("client-cache.copies-max", "", 0, 2_000_000)
+    )
+    """The most copies of keys that the leaders of one node give to clients. One client gets at most a quarter."""
+    client_cache_clients_max: int = field(default=1_024, metadata=_declare("client-cache.clients-max", "", 0, 16_384))
+    """The most caching clients of one node."""
+    jobs_moves_max: int = field(
+        default=8,
+        metadata=_declare(
+            "jobs.moves-max",
+            "",
+            0,
+            256,
+            description="The maximum number of replica moves that run at once in the cluster. With 0, no new move "
+            "begins.",
+        ),
+    )
+    jobs_bytes_per_second: int = field(
+        default=0,
+        metadata=_declare(
+            "jobs.bytes-per-second",
+            "bytes",
+            0,
+            TIB,
+            description="The limit on the rate at which replica moves and splits copy data. With 0, only each "
+            "node's own limit applies.",
+        ),
+    )
+
+
+SETTINGS: Final[dict[str, _SettingFormat]] = {
+    item.metadata["name"]: _SettingFormat(item.name, *item.metadata["format"]) for item in fields(ClusterSettings)
 }
 """The format of every cluster setting, by the name that operators use."""
+PUBLIC_SETTINGS: Final = {name: setting for name, setting in SETTINGS.items() if setting.description}
 DEFAULTS: Final = ClusterSettings()
 
 
@@ -162,7 +243,7 @@ def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) ->
     setting = SETTINGS.get(name)
     if setting is None:
         raise InvalidRequest(
-            f"there is no setting {name!r}; there are: {', '.join(SETTINGS)} (`raftcache help changelog` lists those that were renamed)",
+            f"there is no setting {name!r}; there are: {', '.join(PUBLIC_SETTINGS)} (`raftcache help changelog` lists those that were renamed)",
             metadata={"field": "name"},
         )
     parsed: Any = parse_replica_count(value) if name == "replicas" else setting.parse(name, value)
@@ -195,9 +276,13 @@ def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
     return {name: setting.format(getattr(settings, setting.field)) for name, setting in _non_default(settings).items()}
 
 
-def defaults_as_text() -> dict[str, str]:
-    """Returns the default of every cluster setting, with names and values as operators write them."""
-    return {name: setting.format(getattr(DEFAULTS, setting.field)) for name, setting in SETTINGS.items()}
+def defaults_as_text(changed: Container[str] = ()) -> dict[str, str]:
+    """Returns the defaults of the public settings and of those named in `changed`, as operators write them."""
+    return {
+        name: setting.format(getattr(DEFAULTS, setting.field))
+        for name, setting in SETTINGS.items()
+        if setting.description or name in changed
+    }
 
 
 def _non_default(settings: ClusterSettings) -> dict[str, _SettingFormat]:

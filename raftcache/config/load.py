@@ -18,7 +18,7 @@ set, only replaces the default of `node.data_dir`, and `OTEL_TRACES_EXPORTER` th
 import difflib
 import re
 import tomllib
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import assert_never
@@ -40,9 +40,16 @@ from raftcache.net.addresses import parse_address
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
 
-DERIVED_LIMITS = ("transaction_bytes_max", "scan_bytes_max", "batch_bytes_max", "frame_bytes_max")
-"""The limits that must be large enough for the largest value. Each is listed after the limits on which its minimum
-depends. They are raised automatically, so that an operator can allow larger values with one setting.
+DERIVED_LIMITS = (
+    ("limits", "transaction_bytes_max"),
+    ("limits", "scan_bytes_max"),
+    ("limits", "batch_bytes_max"),
+    ("limits", "frame_bytes_max"),
+    ("limits", "in_flight_bytes_max"),
+    ("storage", "segment_bytes"),
+)
+"""The limits that must hold the largest value, transaction or response, each after those on which its minimum depends.
+They are raised automatically, so that an operator needs one setting and never an internal one.
 """
 
 Value = str | int | float | bool
@@ -54,6 +61,8 @@ _WHAT_TO_USE = {
     r"tls\.client_ca": 'use tls.ca, with tls.client_auth = "required" (see `raftcache help ports`)',
     r"tls\.\w+_client_auth": 'use tls.client_auth, as in "required, admin=off"',
     r"listen\.advertise_\w+": 'use listen.advertise, as in "n1.example.com" or "peer=n1.example.com:7401"',
+    r"redis\.keyspace_events": "they are on, and `CONFIG SET notify-keyspace-events` changes that",
+    r"telemetry\..*": "OpenTelemetry's environment variables configure traces (see `raftcache help tracing`)",
     r"auth\.enabled?|\w+\.(password|requirepass|users?)": (
         "the commands `raftcache auth user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
         "it on (see `raftcache help access-control`)"
@@ -101,20 +110,24 @@ def load(
     config = Config(
         **{section.name: section_type(section)(**values.get(section.name, {})) for section in fields(Config)}
     )
-    config = _raise_derived_limits(config, given=values.get("limits", {}))
+    for section, key in DERIVED_LIMITS:
+        if (section, key) not in found:
+            raised = replace(getattr(config, section), **{key: implied_value(config, section, key)})
+            config = replace(config, **{section: raised})
     check(config)
     return config
 
 
-def _raise_derived_limits(config: Config, *, given: Container[str]) -> Config:
-    """Returns `config` with each of `DERIVED_LIMITS` raised to the minimum that the other settings require, rounded up
-    to whole MiB. The limits named in `given` were set by the operator, and are not changed.
+def implied_value(config: Config, section: str, key: str) -> object:
+    """Returns the value of a setting that no source sets, beside the other settings of `config`. That is its default,
+    or for one of `DERIVED_LIMITS` the minimum that they require, rounded up to whole MiB.
     """
-    for key in DERIVED_LIMITS:
-        needed = -(-minimum_of(config, f"limits.{key}") // MIB) * MIB
-        if key not in given and getattr(config.limits, key) < needed <= setting_of(_field("limits", key)).hi:
-            config = replace(config, limits=replace(config.limits, **{key: needed}))
-    return config
+    item = _field(section, key)
+    if (section, key) not in DERIVED_LIMITS:
+        return item.default
+    assert isinstance(item.default, int), key
+    needed = -(-minimum_of(config, f"{section}.{key}") // MIB) * MIB
+    return needed if item.default < needed <= setting_of(item).hi else item.default
 
 
 def as_environment(config: Config) -> dict[str, str]:
@@ -160,6 +173,15 @@ def section_fields(section: str) -> "dict[str, Field[object]]":
     """Returns the dataclass fields of a section's settings by name, in the order of the sample file."""
     by_name = {item.name: item for item in fields(Config)}
     return {item.name: item for item in fields(section_type(by_name[section]))}
+
+
+def public_fields() -> "dict[str, dict[str, Field[object]]]":
+    """Returns the fields of the public settings by section and name, without the sections that have none."""
+    found = {
+        section: {key: item for key, item in section_fields(section).items() if setting_of(item).description}
+        for section in section_names()
+    }
+    return {section: items for section, items in found.items() if items}
 
 
 def _field(section: str, key: str) -> "Field[object]":
@@ -227,8 +249,8 @@ def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting
 
 def _require_section(section: str, *, where: str) -> None:
     """Raises a `ConfigError` with a suggestion if there is no section of this name. `where` describes the source."""
-    names = section_names()
-    if section not in names:
+    if section not in section_names():
+        names = list(public_fields())
         hint = _suggest_similar(section, names)
         if not hint:
             # Somebody wrote `tick_ms = 100` above the first section, or in the wrong one.
@@ -240,13 +262,13 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     """Raises a `ConfigError` with a suggestion if the section has no setting of this name. `where` describes the
     source.
     """
-    known = list(section_fields(section))
-    if key in known:
+    if key in section_fields(section):
         return
     path = f"{section}.{key}"
     for pattern, advice in _WHAT_TO_USE.items():
         if re.fullmatch(pattern, path):
             raise _error(path, where, f"there is no such setting; {advice}")
+    known = list(public_fields().get(section, {}))
     # Many settings share an ending such as `_bytes_max`, so only a very similar name is likely to be the intended one.
     similar = _suggest_similar(key, known, similarity_min=0.8)
     hint = _suggest_section(key) or similar or f"; the valid names are {', '.join(known)}"
@@ -255,7 +277,7 @@ def _require_key(section: str, key: str, *, where: str) -> None:
 
 def _suggest_section(key: str) -> str:
     """Returns the hint "; did you mean section.key?" if some section has a setting named `key`, and otherwise ""."""
-    owners = [name for name in section_names() if key in section_fields(name)]
+    owners = [name for name, items in public_fields().items() if key in items]
     return f"; did you mean {owners[0]}.{key}?" if owners else ""
 
 

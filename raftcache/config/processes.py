@@ -105,7 +105,7 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
             except ValueError as error:
                 return f"{user} {error}"
             if taken.setdefault(port, user) != user:
-                return f"{address} would be both {taken[port]} and {user}; change one of them, or listen.port_step"
+                return f"{address} would be both {taken[port]} and {user}; change one of them"
     return ""
 
 

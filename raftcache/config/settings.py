@@ -3,6 +3,9 @@
 Rules of this file:
 - each section of the configuration file is a frozen dataclass. A field's metadata has its range and its description.
   The loader, the sample file and the documentation read them there, so none of the three can differ from this file;
+- a setting with a description is *public*. Together with the cluster's there are at most 60. One with a docstring
+  instead is *internal*: tests and benchmarks may set it, but no document, sample file or advice names it. A value that
+  nothing varies is a constant of the module that uses it;
 - components take whole sections, and declare no default again. This module is compiled, because every request reads it;
 - the description of a limit says where its number comes from;
 - settings belong to one node, and may differ between nodes during a rolling restart. So the state machine never reads a
@@ -83,6 +86,7 @@ class Setting:
 
     kind: SettingType
     description: str
+    """The text for operators. An internal setting has none."""
     lo: int = 0
     hi: int = 0
     choices: tuple[str, ...] = ()
@@ -100,59 +104,59 @@ def setting_of(item: "Field[object]") -> Setting:
     return setting
 
 
-def _text(*, description: str) -> dict[str, Setting]:
+def _text(*, description: str = "") -> dict[str, Setting]:
     """Describes a setting that is any text."""
     return {_KEY: Setting(SettingType.TEXT, description)}
 
 
-def _address(*, description: str) -> dict[str, Setting]:
+def _address(*, description: str = "") -> dict[str, Setting]:
     """Describes a setting that is `host:port` or empty."""
     return {_KEY: Setting(SettingType.ADDRESS, description)}
 
 
-def _size(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+def _size(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
     """Describes a setting in bytes, from `lo` to `hi` inclusive."""
     return {_KEY: Setting(SettingType.SIZE, description, lo, hi)}
 
 
-def _duration_ms(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+def _duration_ms(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
     """Describes a setting in milliseconds, from `lo` to `hi` inclusive."""
     return {_KEY: Setting(SettingType.DURATION_MS, description, lo, hi)}
 
 
-def _duration_us(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+def _duration_us(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
     """Describes a setting in microseconds, from `lo` to `hi` inclusive."""
     return {_KEY: Setting(SettingType.DURATION_US, description, lo, hi)}
 
 
-def _count(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+def _count(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
     """Describes an integer setting, from `lo` to `hi` inclusive."""
     return {_KEY: Setting(SettingType.COUNT, description, lo, hi)}
 
 
-def _count_or_auto(lo: int, hi: int, *, description: str) -> dict[str, Setting]:
+def _count_or_auto(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
     """Describes a setting that is `auto`, or an integer from `lo` to `hi` inclusive, kept as
     text.
     """
     return {_KEY: Setting(SettingType.COUNT_OR_AUTO, description, lo, hi)}
 
 
-def _ratio(*, description: str) -> dict[str, Setting]:
+def _ratio(*, description: str = "") -> dict[str, Setting]:
     """Describes a setting from 0.0 to 1.0."""
     return {_KEY: Setting(SettingType.RATIO, description, 0, 1)}
 
 
-def _flag(*, description: str) -> dict[str, Setting]:
+def _flag(*, description: str = "") -> dict[str, Setting]:
     """Describes a setting that is true or false."""
     return {_KEY: Setting(SettingType.FLAG, description)}
 
 
-def _choice(*choices: str, description: str) -> dict[str, Setting]:
+def _choice(*choices: str, description: str = "") -> dict[str, Setting]:
     """Describes a setting that is one of `choices`."""
     return {_KEY: Setting(SettingType.CHOICE, description, choices=choices)}
 
 
-def _per_port(ports: tuple[str, ...], *choices: str, description: str) -> dict[str, Setting]:
+def _per_port(ports: tuple[str, ...], *choices: str, description: str = "") -> dict[str, Setting]:
     """Describes a setting that may differ between `ports`. Each value is one of `choices`, or any text without them."""
     return {_KEY: Setting(SettingType.PER_PORT, description, choices=choices, ports=ports)}
 
@@ -171,9 +175,9 @@ class NodeSection:
     data_dir: str = field(
         default="raftcache-data",
         metadata=_text(
-            description="The directory for all of the node's data. It must be on a local file system. A relative path "
-            "starts at the working directory. Under systemd and in the container image the default is "
-            "$STATE_DIRECTORY, which is /var/lib/raftcache."
+            description="The directory for all of the node's data. It must be on a local file system. A relative "
+            "path starts at the working directory. Under systemd and in the container image the "
+            "default is $STATE_DIRECTORY, which is /var/lib/raftcache."
         ),
     )
     processes: str = field(
@@ -181,16 +185,16 @@ class NodeSection:
         metadata=_count_or_auto(
             1,
             PROCESSES_MAX,
-            description="The number of nodes that this host runs, each in its own process. They share data_dir and "
-            "limits.memory_bytes_max. `auto` runs one for each core that the host or container may use. Their "
-            "`host` label defaults to `name`.",
+            description="The number of nodes that this host runs, each in its own process. They share data_dir "
+            "and limits.memory_bytes_max. `auto` runs one for each core that the host or container "
+            "may use. Their `host` label defaults to `name`.",
         ),
     )
     zone: str = field(
         default="",
         metadata=_text(
-            description="The node's zone. A shard's replicas are spread over zones. If empty, the value of `raftcache "
-            "node label` applies."
+            description="The node's zone. A shard's replicas are spread over zones. If empty, the value of "
+            "`raftcache node label` applies."
         ),
     )
     rack: str = field(
@@ -210,9 +214,9 @@ class NodeSection:
     realm: str = field(
         default="",
         metadata=_text(
-            description="A name that keeps copies of a cluster apart: nodes and clients talk only to nodes of their own "
-            "realm. Set it on every copy that runs elsewhere, such as staging, before its first start, so "
-            "that the copy never joins the original."
+            description="A name that keeps copies of a cluster apart: nodes and clients talk only to nodes of "
+            "their own realm. Set it on every copy that runs elsewhere, such as staging, before its "
+            "first start, so that the copy never joins the original."
         ),
     )
 
@@ -229,40 +233,37 @@ class ListenSection:
     admin: str = field(
         default="127.0.0.1:7402",
         metadata=_address(
-            description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing and shows no "
-            "values. It speaks HTTPS if tls.cert is set."
+            description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing "
+            "and shows no values. It speaks HTTPS if tls.cert is set."
         ),
     )
     redis: str = field(
         default="",
         metadata=_address(
-            description="The address for Redis clients, where the node acts as a single Redis server with all keys. Empty "
-            "turns it off."
+            description="The address for Redis clients, where the node acts as a single Redis server with all "
+            "keys. Empty turns it off."
         ),
     )
     redis_cluster: str = field(
         default="",
         metadata=_address(
-            description="The address for Redis Cluster clients, where the node acts as a node of a Redis Cluster. Empty "
-            "turns it off."
+            description="The address for Redis Cluster clients, where the node acts as a node of a Redis Cluster. "
+            "Empty turns it off."
         ),
     )
     advertise: str = field(
         default="",
         metadata=_per_port(
             ADVERTISED_PORTS,
-            description="The host that clients, other nodes and tools are told to dial for the ports beyond loopback."
-            " It is required if one listens on a wildcard (0.0.0.0). A single port may also get another "
-            "number, as in `n1.example.com, client=localhost:17400`. If empty, the addresses above are "
-            "advertised.",
+            description="The host that clients, other nodes and tools are told to dial for the ports beyond "
+            "loopback. It is required if one listens on a wildcard (0.0.0.0). A single port may also "
+            "get another number, as in `n1.example.com, client=localhost:17400`. If empty, the "
+            "addresses above are advertised.",
         ),
     )
-    port_step: int = field(
-        default=10,
-        metadata=_count(
-            1, 10_000, description="With node.processes, node n listens on the ports above plus n times this step."
-        ),
-    )
+
+    port_step: int = field(default=10, metadata=_count(1, 10_000))
+    """With node.processes, node n listens on the ports above plus n times this step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,9 +276,9 @@ class TlsSection:
         default="",
         metadata=_per_port(
             PORTS,
-            description="The PEM file with the node's certificate chain. It switches TLS on for all ports. `node.crt,"
-            " admin=web.crt` gives one port its own, `node.crt, admin=off` leaves one plain, and "
-            "`peer=node.crt` secures only one.",
+            description="The PEM file with the node's certificate chain. It switches TLS on for all ports. "
+            "`node.crt, admin=web.crt` gives one port its own, `node.crt, admin=off` leaves one "
+            "plain, and `peer=node.crt` secures only one.",
         ),
     )
     key: str = field(
@@ -287,9 +288,9 @@ class TlsSection:
         default="",
         metadata=_per_port(
             PORTS,
-            description="The PEM file with the authorities that must have signed the certificates of other nodes, and"
-            " those of clients if tls.client_auth asks for them. Write `peer=ca.crt` for an authority "
-            "that signs only nodes.",
+            description="The PEM file with the authorities that must have signed the certificates of other nodes, "
+            "and those of clients if tls.client_auth asks for them. Write `peer=ca.crt` for an "
+            "authority that signs only nodes.",
         ),
     )
     client_auth: str = field(
@@ -299,9 +300,9 @@ class TlsSection:
             "off",
             "optional",
             "required",
-            description="Whether clients of the ports with TLS must present a certificate; other nodes always must. "
-            "Probes need one too, unless you write `required, admin=off`. The `grpcio` server does not "
-            "support `optional`.",
+            description="Whether clients of the ports with TLS must present a certificate; other nodes always "
+            "must. Probes need one too, unless you write `required, admin=off`. The `grpcio` server "
+            "does not support `optional`.",
         ),
     )
     user_field: str = field(
@@ -311,24 +312,25 @@ class TlsSection:
             "dns",
             "uri",
             "email",
-            description="The field of a client's certificate that is compared with the certificate names of users: the "
-            "subject's common name, or the subject alternative names of one kind.",
+            description="The field of a client's certificate that is compared with the certificate names of "
+            "users: the subject's common name, or the subject alternative names of one kind.",
         ),
     )
     node_names: str = field(
         default="",
         metadata=_text(
-            description="The names in the certificates of nodes, separated by commas; `*` matches any text. The peer port "
-            "then accepts only a certificate whose common name, DNS name or URI matches. It is required if the peer port "
-            "shares its authority with another port, unless that is the one of `raftcache certs`."
+            description="The names in the certificates of nodes, separated by commas; `*` matches any text. The "
+            "peer port then accepts only a certificate whose common name, DNS name or URI matches. It "
+            "is required if the peer port shares its authority with another port, unless that is the "
+            "one of `raftcache certs`."
         ),
     )
     insecure: bool = field(
         default=False,
         metadata=_flag(
-            description="Allows listening beyond loopback addresses without TLS, and with neither auth.required nor "
-            "required client certificates. Passwords then cross the network in the clear, and without access control "
-            "anybody who reaches the ports can read and change all data."
+            description="Allows listening beyond loopback addresses without TLS, and with neither auth.required "
+            "nor required client certificates. Passwords then cross the network in the clear, and "
+            "without access control anybody who reaches the ports can read and change all data."
         ),
     )
 
@@ -345,16 +347,17 @@ class AuthSection:
     required: bool = field(
         default=False,
         metadata=_flag(
-            description="Makes clients sign in at this node from its first start, and keeps it out of any cluster whose "
-            "access control is off. A port beyond loopback needs this, or required client certificates."
+            description="Makes clients sign in at this node from its first start, and keeps it out of any cluster "
+            "whose access control is off. A port beyond loopback needs this, or required client "
+            "certificates."
         ),
     )
     bootstrap_token_file: str = field(
         default="",
         metadata=_text(
-            description="A file with a secret of at least 32 characters that signs in as an administrator until the node "
-            "belongs to a cluster, for `raftcache init` from another machine. On the node's own machine, admin.token in "
-            "data_dir does that at any time."
+            description="A file with a secret of at least 32 characters that signs in as an administrator until "
+            "the node belongs to a cluster, for `raftcache init` from another machine. On the node's "
+            "own machine, admin.token in data_dir does that at any time."
         ),
     )
     grace_ms: int = field(
@@ -362,8 +365,9 @@ class AuthSection:
         metadata=_duration_ms(
             2_000,
             7 * 86_400_000,
-            description="How long a node that cannot reach the catalog goes on with its copy of the users and roles. It hears "
-            "of no revocation meanwhile, and refuses clients afterwards. The default outlasts the reboot of a host.",
+            description="How long a node that cannot reach the catalog goes on with its copy of the users and "
+            "roles. It hears of no revocation meanwhile, and refuses clients afterwards. The default "
+            "outlasts the reboot of a host.",
         ),
     )
     audit_log: str = field(
@@ -372,70 +376,29 @@ class AuthSection:
             "file",
             "stderr",
             "off",
-            description="Where sign-ins, refusals and changes are recorded, as JSON lines. `file` means audit-access.log and "
-            "audit-changes.log in the data directory.",
+            description="Where sign-ins, refusals and changes are recorded, as JSON lines. `file` means "
+            "audit-access.log and audit-changes.log in the data directory.",
         ),
     )
-    audit_bytes_max: int = field(
-        default=64 * MIB,
-        metadata=_size(
-            64 * KIB,
-            1 * TIB,
-            description="The disk space that each of the two audit logs may take, with its older files. The oldest quarter is "
-            "deleted when it is full. The default holds about 300,000 records.",
-        ),
-    )
+
+    audit_bytes_max: int = field(default=64 * MIB, metadata=_size(64 * KIB, 1 * TIB))
+    """The disk space that each of the two audit logs may take, with its older files. The oldest quarter is deleted when
+    it is full. The default holds about 300,000 records.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class StorageSection:
     """The settings of the write-ahead log, the stored state, and their disk."""
 
-    segment_bytes: int = field(
-        default=32 * MIB,
-        metadata=_size(
-            1 * MIB,
-            1 * GIB,
-            description="The size of one log segment, which is allocated before use (etcd: 64 MB). "
-            "Smaller segments free disk space sooner; larger ones are replaced less often.",
-        ),
-    )
-    log_bytes_per_checkpoint: int = field(
-        default=64 * MIB,
-        metadata=_size(
-            64 * KIB,
-            64 * GIB,
-            description="A shard takes a checkpoint after at most this many bytes of log. This bounds what a restart replays: 64 "
-            "MiB hold about half a million commands of 130 bytes, which take about 5 s. With many shards they are more frequent, because the shards share "
-            "half of log_bytes_max.",
-        ),
-    )
     scrub_bytes_per_second: int = field(
         default=2 * MIB,
         metadata=_size(
             0,
             GIB,
-            description="The lowest rate at which the node rereads its records, checkpoints and log to find corruption. 0 "
-            "turns that off. A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
-        ),
-    )
-    scrub_pass_ms: int = field(
-        default=2 * 3_600_000,
-        metadata=_duration_ms(
-            60_000,
-            30 * 24 * 3_600_000,
-            description="The time within which the node rereads all its data. With much data it exceeds "
-            "scrub_bytes_per_second for that, but never takes more than 5 % of its event loop's time.",
-        ),
-    )
-    trailing_log_bytes: int = field(
-        default=16 * MIB,
-        metadata=_size(
-            0,
-            64 * GIB,
-            description="The bytes of log that a shard keeps below its checkpoint, so that a follower that was briefly "
-            "away needs no snapshot (etcd: 5,000 entries). With many shards each keeps less, because they "
-            "share a quarter of log_bytes_max.",
+            description="The lowest rate at which the node rereads its records, checkpoints and log to find "
+            "corruption. It reads faster if a pass would take over two hours. 0 turns the scrub off. "
+            "A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
         ),
     )
     log_bytes_max: int = field(
@@ -443,10 +406,10 @@ class StorageSection:
         metadata=_size(
             4 * MIB,
             1 * TIB,
-            description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest segment "
-            "drops the log below its checkpoint; if that is not enough, it writes a new checkpoint. While a "
-            "replica catches up, the log may grow to eight times this size, as long as twice "
-            "disk_free_bytes_min is free.",
+            description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest "
+            "segment drops the log below its checkpoint; if that is not enough, it writes a new "
+            "checkpoint. While a replica catches up, the log may grow to eight times this size, as "
+            "long as twice disk_free_bytes_min is free. It must hold four segments, which is 128 MiB.",
         ),
     )
     shard_bytes_max: int = field(
@@ -454,8 +417,9 @@ class StorageSection:
         metadata=_size(
             0,
             16 * TIB,
-            description="The maximum size of one shard's records on disk. With 0, only the disk limits it. At 90 % the "
-            "shard refuses writes and still serves reads and deletes; the last 10 % is for writes in flight.",
+            description="The maximum size of one shard's records on disk. With 0, only the disk limits it. At 90 "
+            "% the shard refuses writes and still serves reads and deletes; the last 10 % is for "
+            "writes in flight. So it must be at least 2560 MiB.",
         ),
     )
     watch_history_bytes: int = field(
@@ -463,29 +427,9 @@ class StorageSection:
         metadata=_size(
             64 * KIB,
             64 * GIB,
-            description="The memory for the recent changes of all shards, from which watchers resume. A change takes its "
-            "key, its old and its new value, and 270 bytes. A watcher that is further behind gets COMPACTED.",
-        ),
-    )
-    memtable_bytes: int = field(
-        default=32 * MIB,
-        metadata=_size(
-            64 * KIB,
-            64 * GIB,
-            description="The memory for the recent writes of all shards together. They are flushed to LMDB in key order, "
-            "which takes a quarter of the CPU time. More memory helps if the frequently written keys then fit "
-            "into it. A restart does not depend on it, because the log has all writes. It may be at most a "
-            "quarter of the node's memory.",
-        ),
-    )
-    sync_inline_below_us: int = field(
-        default=1_000,
-        metadata=_duration_us(
-            0,
-            100_000,
-            description="If an fdatasync takes less than this on average, it runs on the event loop, because a thread "
-            "adds 50 us on an idle node and 500 us on a busy one. It always runs in a thread while a "
-            "checkpoint is written or other requests wait, or if this is 0.",
+            description="The memory for the recent changes of all shards, from which watchers resume. A change "
+            "takes its key, its old and its new value, and 270 bytes. A watcher that is further "
+            "behind gets COMPACTED.",
         ),
     )
     disk_free_bytes_min: int = field(
@@ -493,10 +437,39 @@ class StorageSection:
         metadata=_size(
             0,
             1 * TIB,
-            description="With less free disk space the node refuses writes and transfers its leaderships, but keeps "
-            "voting. The default holds several segments, so that the log never meets a full disk.",
+            description="With less free disk space the node refuses writes and transfers its leaderships, but "
+            "keeps voting. The default holds several segments, so that the log never meets a full "
+            "disk.",
         ),
     )
+
+    segment_bytes: int = field(default=32 * MIB, metadata=_size(1 * MIB, 1 * GIB))
+    """The size of one log segment, which is allocated before use (etcd: 64 MB). Smaller segments free disk space
+    sooner; larger ones are replaced less often.
+    """
+    log_bytes_per_checkpoint: int = field(default=64 * MIB, metadata=_size(64 * KIB, 64 * GIB))
+    """A shard takes a checkpoint after at most this many bytes of log. This bounds what a restart replays: 64 MiB hold
+    about half a million commands of 130 bytes, which take about 5 s. With many shards they are more frequent, because
+    the shards share half of log_bytes_max.
+    """
+    scrub_pass_ms: int = field(default=2 * 3_600_000, metadata=_duration_ms(60_000, 30 * 24 * 3_600_000))
+    """The time within which the node rereads all its data. With much data it exceeds scrub_bytes_per_second for that,
+    but never takes more than 5 % of its event loop's time.
+    """
+    trailing_log_bytes: int = field(default=16 * MIB, metadata=_size(0, 64 * GIB))
+    """The bytes of log that a shard keeps below its checkpoint, so that a follower that was briefly away needs no
+    snapshot (etcd: 5,000 entries). With many shards each keeps less, because they share a quarter of log_bytes_max.
+    """
+    memtable_bytes: int = field(default=32 * MIB, metadata=_size(64 * KIB, 64 * GIB))
+    """The memory for the recent writes of all shards together. They are flushed to LMDB in key order, which takes a
+    quarter of the CPU time. More memory helps if the frequently written keys then fit into it. A restart does not
+    depend on it, because the log has all writes. It may be at most a quarter of the node's memory.
+    """
+    sync_inline_below_us: int = field(default=1_000, metadata=_duration_us(0, 100_000))
+    """If an fdatasync takes less than this on average, it runs on the event loop, because a thread adds 50 us on an
+    idle node and 500 us on a busy one. It always runs in a thread while a checkpoint is written or other requests wait,
+    or if this is 0.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -506,145 +479,65 @@ class RaftSection:
     tick_ms: int = field(
         default=100,
         metadata=_duration_ms(
-            5, 1_000, description="The length of a tick, which is the unit of the settings that end in _ticks."
-        ),
-    )
-    heartbeat_ticks: int = field(
-        default=2,
-        metadata=_count(
-            1,
-            10,
-            description="The interval of a leader's heartbeats. At 200 ms, 64 idle shards take two thirds of the CPU time "
-            "that they take at 100 ms (etcd's interval). Five heartbeats must be lost before an election "
-            "begins.",
-        ),
-    )
-    quiesce_after_ticks: int = field(
-        default=20,
-        metadata=_count(
-            0,
-            36_000,
-            description="A shard quiesces after it was idle for this long: one coalesced heartbeat between two nodes then "
-            "replaces the heartbeats of all quiesced shards. A request ends that at once, and failover takes "
-            "no longer. 0 means that this node's replicas never quiesce.",
-        ),
-    )
-    election_timeout_ticks: int = field(
-        default=10,
-        metadata=_count(
             5,
-            100,
-            description="The election timeout T. A follower that hears no leader for T to 2T-1 ticks starts an election "
-            "(etcd: 1 s). It must be at least five heartbeats, so that one lost message starts none. However "
-            "short T is, no node votes within 500 ms of hearing a leader.",
+            1_000,
+            description="Raft's unit of time. A leader sends a heartbeat every 2 ticks, and a follower starts an "
+            "election after 10 to 19 ticks without one. Raise it if nodes are far apart, so that 10 "
+            "ticks are many round trips. It must be the same on all nodes.",
         ),
     )
-    entry_bytes_max: int = field(
-        default=1 * MIB,
-        metadata=_size(
-            4 * KIB,
-            64 * MIB,
-            description="Commands are batched into one log entry until it has this many bytes. A larger command gets an "
-            "entry of its own.",
-        ),
-    )
-    entry_commands_max: int = field(
-        default=4_096,
-        metadata=_count(
-            1,
-            65_536,
-            description="The maximum number of commands in one log entry. It limits applying one entry to some tens of "
-            "milliseconds.",
-        ),
-    )
-    batches_in_flight_max: int = field(
-        default=2,
-        metadata=_count(
-            1,
-            64,
-            description="The maximum number of log entries of one shard that are being written. The next entry fills "
-            "while the last one is synced, so batches grow with the load. A higher limit is slower, because "
-            "the entries get smaller.",
-        ),
-    )
-    append_bytes_max: int = field(
-        default=1 * MIB,
-        metadata=_size(
-            4 * KIB,
-            64 * MIB,
-            description="The maximum bytes of entries in one append message. A message has at least one entry (etcd: 1 "
-            "MiB).",
-        ),
-    )
-    inflight_messages_max: int = field(
-        default=256,
-        metadata=_count(
-            1,
-            65_536,
-            description="The maximum number of unacknowledged append messages to one follower (etcd: 512; TiKV: 256).",
-        ),
-    )
-    inflight_bytes_max: int = field(
-        default=8 * MIB,
-        metadata=_size(
-            64 * KIB,
-            1 * GIB,
-            description="The maximum bytes of unacknowledged append messages to one follower. A gigabit link with a round "
-            "trip of 50 ms holds 6 MiB.",
-        ),
-    )
-    uncommitted_bytes_max: int = field(
-        default=64 * MIB,
-        metadata=_size(
-            1 * MIB,
-            4 * GIB,
-            description="A leader refuses proposals while it has this many bytes of uncommitted entries. The default is "
-            "one checkpoint's worth of log (CockroachDB: twice its log limit of 16 MiB).",
-        ),
-    )
-    committed_bytes_max_per_ready: int = field(
-        default=4 * MIB,
-        metadata=_size(
-            64 * KIB,
-            256 * MIB,
-            description="The maximum bytes of committed entries that a replica applies in one step. At about 100 MiB/s "
-            "the default blocks the event loop for at most 40 ms.",
-        ),
-    )
-    reads_pending_max: int = field(
-        default=1_024,
-        metadata=_count(
-            1,
-            65_536,
-            description="The maximum number of pending read-index rounds of one shard. One round serves many linearizable "
-            "reads.",
-        ),
-    )
-    learner_lag_entries_max: int = field(
-        default=64,
-        metadata=_count(
-            1,
-            1_000_000,
-            description="A learner that is at most this many entries behind its leader has caught up, and may become a "
-            "voter (Raft thesis, section 4.2.1).",
-        ),
-    )
-    snapshots_out_max: int = field(
-        default=2,
-        metadata=_count(
-            1, 64, description="The maximum number of snapshots that the node sends at once. Each slows other traffic."
-        ),
-    )
-    snapshot_bytes_per_second: int = field(
-        default=256 * MIB,
-        metadata=_size(
-            0,
-            1 * TIB,
-            description="The rate limit for sending one snapshot; 0 means no limit. At the default, two snapshots take "
-            "less than half of 10 Gbit/s. Lower it on a slower network or disk to leave more bandwidth to "
-            "clients.",
-        ),
-    )
+
+    heartbeat_ticks: int = field(default=2, metadata=_count(1, 10))
+    """The interval of a leader's heartbeats. At 200 ms, 64 idle shards take two thirds of the CPU time that they take
+    at 100 ms (etcd's interval). Five heartbeats must be lost before an election begins.
+    """
+    quiesce_after_ticks: int = field(default=20, metadata=_count(0, 36_000))
+    """A shard quiesces after it was idle for this long: one coalesced heartbeat between two nodes then replaces the
+    heartbeats of all quiesced shards. A request ends that at once, and failover takes no longer. 0 means that this
+    node's replicas never quiesce.
+    """
+    election_timeout_ticks: int = field(default=10, metadata=_count(5, 100))
+    """The election timeout T. A follower that hears no leader for T to 2T-1 ticks starts an election (etcd: 1 s). It
+    must be at least five heartbeats, so that one lost message starts none. However short T is, no node votes within 500
+    ms of hearing a leader.
+    """
+    entry_bytes_max: int = field(default=1 * MIB, metadata=_size(4 * KIB, 64 * MIB))
+    """Commands are batched into one log entry until it has this many bytes. A larger command gets an entry of its own.
+    """
+    entry_commands_max: int = field(default=4_096, metadata=_count(1, 65_536))
+    """The maximum number of commands in one log entry. It limits applying one entry to some tens of milliseconds."""
+    batches_in_flight_max: int = field(default=2, metadata=_count(1, 64))
+    """The maximum number of log entries of one shard that are being written. The next entry fills while the last one is
+    synced, so batches grow with the load. A higher limit is slower, because the entries get smaller.
+    """
+    append_bytes_max: int = field(default=1 * MIB, metadata=_size(4 * KIB, 64 * MIB))
+    """The maximum bytes of entries in one append message. A message has at least one entry (etcd: 1 MiB)."""
+    inflight_messages_max: int = field(default=256, metadata=_count(1, 65_536))
+    """The maximum number of unacknowledged append messages to one follower (etcd: 512; TiKV: 256)."""
+    inflight_bytes_max: int = field(default=8 * MIB, metadata=_size(64 * KIB, 1 * GIB))
+    """The maximum bytes of unacknowledged append messages to one follower. A gigabit link with a round trip of 50 ms
+    holds 6 MiB.
+    """
+    uncommitted_bytes_max: int = field(default=64 * MIB, metadata=_size(1 * MIB, 4 * GIB))
+    """A leader refuses proposals while it has this many bytes of uncommitted entries. The default is one checkpoint's
+    worth of log (CockroachDB: twice its log limit of 16 MiB).
+    """
+    committed_bytes_max_per_ready: int = field(default=4 * MIB, metadata=_size(64 * KIB, 256 * MIB))
+    """The maximum bytes of committed entries that a replica applies in one step. At about 100 MiB/s the default blocks
+    the event loop for at most 40 ms.
+    """
+    reads_pending_max: int = field(default=1_024, metadata=_count(1, 65_536))
+    """The maximum number of pending read-index rounds of one shard. One round serves many linearizable reads."""
+    learner_lag_entries_max: int = field(default=64, metadata=_count(1, 1_000_000))
+    """A learner that is at most this many entries behind its leader has caught up, and may become a voter (Raft thesis,
+    section 4.2.1).
+    """
+    snapshots_out_max: int = field(default=2, metadata=_count(1, 64))
+    """The maximum number of snapshots that the node sends at once. Each slows other traffic."""
+    snapshot_bytes_per_second: int = field(default=256 * MIB, metadata=_size(0, 1 * TIB))
+    """The rate limit for sending one snapshot; 0 means no limit. At the default, two snapshots take less than half of
+    10 Gbit/s. Lower it on a slower network or disk to leave more bandwidth to clients.
+    """
 
     @property
     def tick_ns(self) -> int:
@@ -657,41 +550,15 @@ class RaftSection:
 
 @dataclass(frozen=True, slots=True)
 class LimitsSection:
-    """The settings that limit requests and the node's load. A request beyond a limit gets an error that names it."""
+    """The settings that limit requests and the node's load. A request beyond a limit gets an error with its value."""
 
-    key_bytes_max: int = field(
-        default=KEY_BYTES_CEILING,
-        metadata=_size(
-            1,
-            KEY_BYTES_CEILING,
-            description="The maximum length of a key that is written. A longer key can still be read and deleted.",
-        ),
-    )
     value_bytes_max: int = field(
         default=1 * MIB,
         metadata=_size(
             1,
             VALUE_BYTES_CEILING,
-            description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request). Unless you set "
-            "them, transaction_bytes_max, scan_bytes_max, batch_bytes_max and frame_bytes_max rise as far as it needs.",
-        ),
-    )
-    batch_operations_max: int = field(
-        default=1_000,
-        metadata=_count(
-            1,
-            100_000,
-            description="The maximum number of operations in one batch. At a measured 7.5 us each, the default is about "
-            "10 ms of work for one shard.",
-        ),
-    )
-    batch_bytes_max: int = field(
-        default=4 * MIB,
-        metadata=_size(
-            4 * KIB,
-            32 * MIB,
-            description="The maximum size of one request, be it a single put, a batch or a transaction. The default is "
-            "gRPC's for received messages.",
+            description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request). Unless you "
+            "set it, transaction_bytes_max rises as far as this needs.",
         ),
     )
     batch_reply_bytes_max: int = field(
@@ -699,18 +566,9 @@ class LimitsSection:
         metadata=_size(
             1 * MIB,
             1 * GIB,
-            description="The maximum bytes of values in the response to one batch or transaction, which bounds the memory "
-            "that one caller can take. Reads beyond it are refused and can be repeated. A write beyond it is "
-            "applied, but its result is reported as unknown.",
-        ),
-    )
-    transaction_operations_max: int = field(
-        default=128,
-        metadata=_count(
-            1,
-            TRANSACTION_OPERATIONS_CEILING,
-            description="The maximum number of operations in each branch of a transaction, and of its conditions (etcd: "
-            "128).",
+            description="The maximum bytes of values in the response to one batch or transaction, which bounds "
+            "the memory that one caller can take. Reads beyond it are refused and can be repeated. A "
+            "write beyond it is applied, but its result is reported as unknown.",
         ),
     )
     transaction_bytes_max: int = field(
@@ -719,62 +577,8 @@ class LimitsSection:
             4 * KIB,
             TRANSACTION_BYTES_CEILING,
             description="The maximum bytes of keys and values in one transaction, counting both branches and the "
-            "conditions.",
-        ),
-    )
-    scan_entries_max: int = field(
-        default=4_096,
-        metadata=_count(
-            1,
-            1 << 20,
-            description="The maximum number of records in one page of a scan. At about 1.2 us each, a page blocks the "
-            "event loop for 5 ms.",
-        ),
-    )
-    scan_bytes_max: int = field(
-        default=4 * MIB,
-        metadata=_size(
-            4 * KIB,
-            64 * MIB,
-            description="The maximum bytes of keys and values in one page of a scan. A page has at least one record.",
-        ),
-    )
-    collection_page_bytes: int = field(
-        default=900,
-        metadata=_size(
-            64,
-            16 * KIB,
-            description="The size at which a page of a Redis hash, set, list, sorted set or stream is split. Larger pages make "
-            "reading a whole collection faster, and changing one element slower. Stored pages of any size stay valid.",
-        ),
-    )
-    frame_bytes_max: int = field(
-        default=8 * MIB,
-        metadata=_size(
-            128 * KIB,
-            128 * MIB,
-            description="The maximum size of one frame between nodes. It must hold a full append message, a request of "
-            "batch_bytes_max, and headers.",
-        ),
-    )
-    in_flight_requests_max: int = field(
-        default=20_000,
-        metadata=_count(
-            1,
-            1_000_000,
-            description="The maximum number of operations in flight: about 80 connections with 256 each. The plain puts "
-            "of a batch count as one for each shard. The same limit applies to the calls and open streams of "
-            "all client ports together.",
-        ),
-    )
-    in_flight_bytes_max: int = field(
-        default=256 * MIB,
-        metadata=_size(
-            1 * MIB,
-            64 * GIB,
-            description="The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit "
-            "applies to the partial requests and unsent responses of all connections together; beyond it, the "
-            "connection that buffers most is closed.",
+            "conditions. It also limits the changes of one Redis command, MULTI or script. The "
+            "maximum size of a request rises with it.",
         ),
     )
     memory_bytes_max: int = field(
@@ -782,19 +586,10 @@ class LimitsSection:
         metadata=_size(
             0,
             16 * TIB,
-            description="The node's memory limit without the page cache; at least 256 MiB. The limit of its cgroup and "
-            "the size of the machine apply too, and 0 means only those. Below 4 GiB the default sizes of "
-            "buffers shrink to fit. Near the limit the node refuses writes and transfers its leaderships. "
-            "With node.processes the limit is divided among the nodes.",
-        ),
-    )
-    leader_timeout_ms: int = field(
-        default=5_000,
-        metadata=_duration_ms(
-            10,
-            600_000,
-            description="How long a request waits for its shard to have a leader, unless its own deadline is earlier. The "
-            "default is enough for two elections.",
+            description="The node's memory limit without the page cache; at least 256 MiB. The limit of its "
+            "cgroup and the size of the machine apply too, and 0 means only those. Below 4 GiB the "
+            "default sizes of buffers shrink to fit. Near the limit the node refuses writes and "
+            "transfers its leaderships. With node.processes the limit is divided among the nodes.",
         ),
     )
     connections_max: int = field(
@@ -802,48 +597,65 @@ class LimitsSection:
         metadata=_count(
             1,
             1_000_000,
-            description="The maximum number of client connections on all ports together (Redis: 10,000). Clients get at "
-            "least half of the process's file descriptors (LimitNOFILE); the rest is for the log, the states, "
-            "probes and other nodes.",
+            description="The maximum number of client connections on all ports together (Redis: 10,000). Clients "
+            "get at least half of the process's file descriptors (LimitNOFILE); the rest is for the "
+            "log, the states, probes and other nodes.",
         ),
     )
-    sessions_max: int = field(
-        default=10_000,
-        metadata=_count(
-            1,
-            1 << 24,
-            description="The maximum number of client sessions in one shard, of about 1 KiB each. Beyond it, idle "
-            "sessions are closed. This and the other session limits are stored in a shard when it is created, "
-            "so a change applies only to later shards.",
-        ),
-    )
-    session_window: int = field(
-        default=1_024,
-        metadata=_count(
-            1,
-            65_536,
-            description="How many sequence numbers a session may have in flight, counted from its first unacknowledged "
-            "one.",
-        ),
-    )
-    session_reply_bytes_max: int = field(
-        default=1 * MIB,
-        metadata=_size(
-            1,
-            SESSION_REPLY_BYTES_CEILING,
-            description="The maximum bytes of responses that a shard saves for the retries of one session. Beyond it, the "
-            "session's new commands are refused.",
-        ),
-    )
-    session_reply_bytes_total_max: int = field(
-        default=32 * MIB,
-        metadata=_size(
-            1,
-            4 * GIB,
-            description="The maximum bytes of responses that a shard saves for all sessions. Beyond it, the sessions with "
-            "the most bytes are closed first.",
-        ),
-    )
+
+    key_bytes_max: int = field(default=KEY_BYTES_CEILING, metadata=_size(1, KEY_BYTES_CEILING))
+    """The maximum length of a key that is written. A longer key can still be read and deleted."""
+    batch_operations_max: int = field(default=1_000, metadata=_count(1, 100_000))
+    """The maximum number of operations in one batch. At a measured 7.5 us each, the default is about 10 ms of work for
+    one shard.
+    """
+    batch_bytes_max: int = field(default=4 * MIB, metadata=_size(4 * KIB, 32 * MIB))
+    """The maximum size of one request, be it a single put, a batch or a transaction. The default is gRPC's for received
+    messages.
+    """
+    transaction_operations_max: int = field(default=128, metadata=_count(1, TRANSACTION_OPERATIONS_CEILING))
+    """The maximum number of operations in each branch of a transaction, and of its conditions (etcd: 128)."""
+    scan_entries_max: int = field(default=4_096, metadata=_count(1, 1 << 20))
+    """The maximum number of records in one page of a scan. At about 1.2 us each, a page blocks the event loop for 5 ms.
+    """
+    scan_bytes_max: int = field(default=4 * MIB, metadata=_size(4 * KIB, 64 * MIB))
+    """The maximum bytes of keys and values in one page of a scan. A page has at least one record."""
+    collection_page_bytes: int = field(default=900, metadata=_size(64, 16 * KIB))
+    """The size at which a page of a Redis hash, set, list, sorted set or stream is split. Larger pages make reading a
+    whole collection faster, and changing one element slower. Stored pages of any size stay valid.
+    """
+    frame_bytes_max: int = field(default=8 * MIB, metadata=_size(128 * KIB, 128 * MIB))
+    """The maximum size of one frame between nodes. It must hold a full append message, a request of batch_bytes_max,
+    and headers. A connection uses the lower value of its two ends.
+    """
+    in_flight_requests_max: int = field(default=20_000, metadata=_count(1, 1_000_000))
+    """The maximum number of operations in flight: about 80 connections with 256 each. The plain puts of a batch count
+    as one for each shard. The same limit applies to the calls and open streams of all client ports together.
+    """
+    in_flight_bytes_max: int = field(default=256 * MIB, metadata=_size(1 * MIB, 64 * GIB))
+    """The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit applies to the
+    partial requests and unsent responses of all connections together; beyond it, the connection that buffers most is
+    closed.
+    """
+    leader_timeout_ms: int = field(default=5_000, metadata=_duration_ms(10, 600_000))
+    """How long a request waits for its shard to have a leader, unless its own deadline is earlier. The default is
+    enough for two elections.
+    """
+    sessions_max: int = field(default=10_000, metadata=_count(1, 1 << 24))
+    """The maximum number of client sessions in one shard, of about 1 KiB each. Beyond it, idle sessions are closed.
+    This and the other session limits are stored in a shard when it is created, so a change applies only to later
+    shards.
+    """
+    session_window: int = field(default=1_024, metadata=_count(1, 65_536))
+    """How many sequence numbers a session may have in flight, counted from its first unacknowledged one."""
+    session_reply_bytes_max: int = field(default=1 * MIB, metadata=_size(1, SESSION_REPLY_BYTES_CEILING))
+    """The maximum bytes of responses that a shard saves for the retries of one session. Beyond it, the session's new
+    commands are refused.
+    """
+    session_reply_bytes_total_max: int = field(default=32 * MIB, metadata=_size(1, 4 * GIB))
+    """The maximum bytes of responses that a shard saves for all sessions. Beyond it, the sessions with the most bytes
+    are closed first.
+    """
 
     @property
     def leader_timeout_ns(self) -> int:
@@ -859,19 +671,15 @@ class GrpcSection:
         metadata=_choice(
             "http2",
             "grpcio",
-            description="Which implementation serves gRPC: `http2` is built in, and `grpcio` is gRPC's own library, which takes 30 to 40 "
-            "times as much CPU time per call.",
+            description="Which implementation serves gRPC: `http2` is built in, and `grpcio` is gRPC's own "
+            "library, which takes 30 to 40 times as much CPU time per call.",
         ),
     )
-    connection_age_max_ms: int = field(
-        default=0,
-        metadata=_duration_ms(
-            0,
-            7 * 24 * 3_600_000,
-            description="A client connection of this age is closed gracefully, so that clients spread over the nodes again. 0 means never. "
-            "The `grpcio` server ignores it.",
-        ),
-    )
+
+    connection_age_max_ms: int = field(default=0, metadata=_duration_ms(0, 7 * 24 * 3_600_000))
+    """A client connection of this age is closed gracefully, so that clients spread over the nodes again. 0 means never.
+    The `grpcio` server ignores it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -883,42 +691,16 @@ class RedisSection:
         metadata=_duration_ms(
             100,
             600_000,
-            description="How long a command is retried before it fails with TRYAGAIN (no effect) or UNCERTAIN. Keep it "
-            "above the time of an election, and below the clients' socket timeout: a client that times out "
-            "may send a write twice.",
-        ),
-    )
-    database_kind: str = field(
-        default="pinned",
-        metadata=_choice(
-            "pinned",
-            "sharded",
-            description="The kind of each database that this node creates. A `pinned` one lies in one shard, and is as "
-            "atomic as a single Redis. A `sharded` one is spread over all shards, and is atomic within each slot.",
-        ),
-    )
-    database_bytes_max: int = field(
-        default=0,
-        metadata=_size(
-            0,
-            16 * TIB,
-            description="The size limit of each database that this node creates. Beyond it, keys are evicted by the policy "
-            "s3fifo. 0 means no limit and no eviction. CONFIG SET maxmemory changes an existing database.",
-        ),
-    )
-    keyspace_events: str = field(
-        default="AKE",
-        metadata=_text(
-            description="Redis' notify-keyspace-events. K and E select the keyspace and keyevent channels. $ selects set, "
-            "g del, x expired, e evicted, and A all four. Events cost nothing while nobody subscribes to "
-            "them."
+            description="How long a command is retried before it fails with TRYAGAIN (no effect) or UNCERTAIN. "
+            "Keep it above the time of an election, and below the clients' socket timeout: a client "
+            "that times out may send a write twice.",
         ),
     )
     strict_multi: bool = field(
         default=False,
         metadata=_flag(
-            description="Refuses a MULTI that cannot be atomic as a whole, such as one over several slots of a sharded "
-            "database. Otherwise it runs, and is atomic within each slot."
+            description="Refuses a MULTI that cannot be atomic as a whole, such as one over several slots of a "
+            "sharded database. Otherwise it runs, and is atomic within each slot."
         ),
     )
     script_cpu_ms: int = field(
@@ -926,51 +708,37 @@ class RedisSection:
         metadata=_duration_ms(
             20,
             2000,
-            description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes about 25 us of "
-            "it. The other scripts of the same user, and the transactions of the same slot, wait while one runs.",
+            description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes "
+            "about 25 us of it. The other scripts of the same user, and the transactions of the same "
+            "slot, wait while one runs.",
         ),
     )
-    script_memory_bytes: int = field(
-        default=64 << 20,
-        metadata=_size(
-            16 << 20, 1 << 30, description="The memory limit of the Lua interpreter, including uncollected garbage."
-        ),
-    )
-    tracking_bytes_max: int = field(
-        default=64 << 20,
-        metadata=_size(
-            1 << 20,
-            1 << 30,
-            description="The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key "
-            "takes about 800 bytes. Beyond the limit, the least recently read keys of the user who holds the most "
-            "memory are invalidated.",
-        ),
-    )
-    slowlog_threshold_us: int = field(
-        default=100_000,
-        metadata=_duration_us(
-            0,
-            600_000_000,
-            description="Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The "
-            "time includes waiting for other nodes and for disks, so the default is ten times that of Redis. "
-            "The console also lists the gRPC calls that take this long.",
-        ),
-    )
-    strict_order: bool = field(
-        default=False,
-        metadata=_flag(
-            description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
-            "pipeline keeps its order in a pinned database, and within each slot of a sharded one."
-        ),
-    )
-    turn_us: int = field(
-        default=5_000,
-        metadata=_duration_us(
-            0,
-            100_000,
-            description="The time budget of each part of the Redis server in one turn, which is half of the turn's.",
-        ),
-    )
+
+    database_kind: str = field(default="pinned", metadata=_choice("pinned", "sharded"))
+    """The kind of each database that this node creates. A `pinned` one lies in one shard, and is as atomic as a single
+    Redis. A `sharded` one is spread over all shards, and is atomic within each slot.
+    """
+    database_bytes_max: int = field(default=0, metadata=_size(0, 16 * TIB))
+    """The size limit of each database that this node creates. Beyond it, keys are evicted by the policy s3fifo. 0 means
+    no limit and no eviction. CONFIG SET maxmemory changes an existing database.
+    """
+    script_memory_bytes: int = field(default=64 << 20, metadata=_size(16 << 20, 1 << 30))
+    """The memory limit of the Lua interpreter, including uncollected garbage."""
+    tracking_bytes_max: int = field(default=64 << 20, metadata=_size(1 << 20, 1 << 30))
+    """The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key takes about
+    800 bytes. Beyond the limit, the least recently read keys of the user who holds the most memory are invalidated.
+    """
+    slowlog_threshold_us: int = field(default=100_000, metadata=_duration_us(0, 600_000_000))
+    """Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The time includes
+    waiting for other nodes and for disks, so the default is ten times that of Redis. The console also lists the gRPC
+    calls that take this long.
+    """
+    strict_order: bool = field(default=False, metadata=_flag())
+    """Runs the commands of a connection one after the other, at a round trip each. Otherwise a pipeline keeps its order
+    in a pinned database, and within each slot of a sharded one.
+    """
+    turn_us: int = field(default=5_000, metadata=_duration_us(0, 100_000))
+    """The time budget of each part of the Redis server in one turn, which is half of the turn's."""
 
     @property
     def turn_ns(self) -> int:
@@ -981,45 +749,18 @@ class RedisSection:
 class TelemetrySection:
     """The settings of metrics and traces."""
 
-    tracing: str = field(
-        default="off",
-        metadata=_choice(
-            "off",
-            "otlp",
-            "console",
-            description="Where the node sends trace spans. `otlp` needs the package's extra of the same name.",
-        ),
-    )
-    trace_sample_ratio: float = field(
-        default=0.01,
-        metadata=_ratio(
-            description="The fraction of requests that are traced, among those whose caller made no sampling decision."
-        ),
-    )
-    traced_requests_per_second_max: int = field(
-        default=200,
-        metadata=_count(
-            1,
-            1_000_000,
-            description="The most requests of its clients that the node traces in a second, however many they have sampled. "
-            "Each span takes about 0.1 ms of CPU time; a read has one, and a write five.",
-        ),
-    )
-    otlp_endpoint: str = field(
-        default="",
-        metadata=_text(
-            description="The URL of the OpenTelemetry collector. Empty means OTEL_EXPORTER_OTLP_ENDPOINT, or else this host."
-        ),
-    )
-    shard_metrics_max: int = field(
-        default=256,
-        metadata=_count(
-            0,
-            100_000,
-            description="A node with more shards than this exports only sums, and no metrics per shard. Each shard has 12 "
-            "series.",
-        ),
-    )
+    tracing: str = field(default="off", metadata=_choice("off", "otlp", "console"))
+    """Where the node sends trace spans. `otlp` needs the package's extra of the same name. Operators set
+    OTEL_TRACES_EXPORTER.
+    """
+    trace_sample_ratio: float = field(default=0.01, metadata=_ratio())
+    """The fraction of requests that are traced, among those whose caller made no sampling decision. Operators set
+    OTEL_TRACES_SAMPLER.
+    """
+    otlp_endpoint: str = field(default="", metadata=_text())
+    """The URL of the OpenTelemetry collector. Empty means OTEL_EXPORTER_OTLP_ENDPOINT, or else this host."""
+    shard_metrics_max: int = field(default=256, metadata=_count(0, 100_000))
+    """A node with more shards than this exports only sums, and no metrics per shard. Each shard has 12 series."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -1035,9 +776,9 @@ class ConsoleSection:
     hosts: str = field(
         default="",
         metadata=_text(
-            description="Further DNS names under which people open the console, separated by commas. IP addresses, "
-            "localhost, the host's name and the advertised names always work. Other names are refused, to "
-            "prevent DNS rebinding."
+            description="Further DNS names under which people open the console, separated by commas. IP "
+            "addresses, localhost, the host's name and the advertised names always work. Other names "
+            "are refused, to prevent DNS rebinding."
         ),
     )
     key_names: str = field(
@@ -1047,9 +788,10 @@ class ConsoleSection:
             "never",
             "local",
             "always",
-            description="Who may see the names of hot keys and slow requests' keys in this console. `local` means callers on this "
-            "machine, including SSH tunnels. With access control, a user never sees a key that it may not read, "
-            "and `auto` is `always`. Without it, `auto` is `never` if the client port has TLS, and otherwise `local`.",
+            description="Who may see the names of hot keys and slow requests' keys in this console. `local` means "
+            "callers on this machine, including SSH tunnels. With access control, a user never sees a "
+            "key that it may not read, and `auto` is `always`. Without it, `auto` is `never` if the "
+            "client port has TLS, and otherwise `local`.",
         ),
     )
     key_browser: str = field(
@@ -1058,9 +800,9 @@ class ConsoleSection:
             "users",
             "local",
             "off",
-            description="Who may search keys and see values in this console. `users` means signed-in users, each with its "
-            "own rights. `local` adds callers on this machine while access control is off. Both must also be allowed by "
-            "console.key_names.",
+            description="Who may search keys and see values in this console. `users` means signed-in users, each "
+            "with its own rights. `local` adds callers on this machine while access control is off. "
+            "Both must also be allowed by console.key_names.",
         ),
     )
 
@@ -1081,8 +823,8 @@ class LogSection:
             "auto",
             "json",
             "console",
-            description="The format of log lines. `auto` is `console` on a terminal, and otherwise `json` (one object per "
-            "line).",
+            description="The format of log lines. `auto` is `console` on a terminal, and otherwise `json` (one "
+            "object per line).",
         ),
     )
 

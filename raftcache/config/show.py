@@ -1,64 +1,65 @@
 """Prints settings as TOML that `load` reads back to the same settings.
 
-`effective` prints all of them, `diff` those that differ from the defaults, and `sample` the commented file in
-`deploy/`.
+`effective` prints the public ones, `diff` those that differ from the defaults, and `sample` the commented file in
+`deploy/`. An internal setting is printed only if somebody has changed it.
 """
 
 import json
 import textwrap
-from dataclasses import fields
 
-from raftcache.config.load import format_value, section_fields, section_names
+from raftcache.config.load import format_value, implied_value, public_fields, section_fields, section_names
 from raftcache.config.settings import Config, Setting, SettingType, setting_of
 
 _WIDTH = 120
 
 
 def effective(config: Config) -> str:
-    """Returns all settings of `config` as TOML."""
-    return _dump(config, Config(), only_changed=False)
+    """Returns the settings of `config` as TOML."""
+    return _dump(config, only_changed=False)
 
 
 def default() -> str:
-    """Returns the defaults of all settings as TOML."""
+    """Returns the defaults of the public settings as TOML."""
     return effective(Config())
 
 
 def diff(config: Config) -> str:
     """Returns the settings that differ from the defaults as TOML, or "" if none does."""
-    return _dump(config, Config(), only_changed=True)
+    return _dump(config, only_changed=True)
 
 
-def _dump(config: Config, reference: Config, *, only_changed: bool) -> str:
-    """Returns `config` as TOML. With `only_changed`, settings that equal those of `reference` are left out."""
+def _dump(config: Config, *, only_changed: bool) -> str:
+    """Returns `config` as TOML. With `only_changed`, settings at their default are left out."""
     blocks = []
     for section in section_names():
-        values, defaults = getattr(config, section), getattr(reference, section)
-        lines = [
-            f"{key} = {_toml(setting_of(item), getattr(values, key))}"
-            for key, item in section_fields(section).items()
-            if not only_changed or getattr(values, key) != getattr(defaults, key)
-        ]
+        lines = []
+        for key, item in section_fields(section).items():
+            setting, value = setting_of(item), getattr(getattr(config, section), key)
+            if setting.description:
+                is_shown = not only_changed or value != item.default
+            else:
+                is_shown = value != implied_value(config, section, key)
+            if is_shown:
+                lines.append(f"{key} = {toml_value(setting, value)}")
         if lines:
             blocks.append("\n".join([f"[{section}]", *lines]))
     return "\n\n".join(blocks) + "\n" if blocks else ""
 
 
 def sample() -> str:
-    """Returns the sample configuration file: every setting, commented out, with its default, range and description."""
+    """Returns the sample configuration file: every public setting, commented out, with its default, range and description."""
     parts = [
         "# raftcache: every setting of a node, with its default.\n"
         "# Uncomment what you change. Precedence: command line, then RAFTCACHE_SECTION__KEY in the environment, then this\n"
         '# file, then the default. Sizes need a unit ("64MiB"). Durations have one ("150ms"), or are bare numbers in the unit\n'
         "# of the setting's name. `raftcache config check` reads this file as the server does.\n"
     ]
-    reference = Config()
-    for section in fields(Config):
-        parts.append(f"\n[{section.name}]\n")
-        for key, item in section_fields(section.name).items():
+    for section, items in public_fields().items():
+        parts.append(f"\n[{section}]\n")
+        for key, item in items.items():
             setting = setting_of(item)
-            parts.append(f"\n{_comment(setting.description + _allowed_values(setting))}\n")
-            parts.append(f"#{key} = {_toml(setting, getattr(getattr(reference, section.name), key))}\n")
+            parts.append(f"\n{_comment(setting.description + allowed_values(setting))}\n")
+            parts.append(f"#{key} = {toml_value(setting, item.default)}\n")
     return "".join(parts)
 
 
@@ -67,20 +68,16 @@ def _comment(text: str) -> str:
     return textwrap.fill(" ".join(text.split()), _WIDTH, initial_indent="# ", subsequent_indent="# ")
 
 
-def _allowed_values(setting: Setting) -> str:
-    """Returns a sentence with the allowed values of a setting for the sample file, or "" if it has no range or
-    choices.
-    """
+def allowed_values(setting: Setting) -> str:
+    """Returns a sentence with the allowed values of a setting and a space before it, or "" if any text is allowed."""
     if setting.choices:
         return f" One of {', '.join(setting.choices)}."
-    if setting.kind is SettingType.RATIO:
-        return f" {setting.lo:g} to {setting.hi:g}."
     if setting.hi:
         return f" {format_value(setting, setting.lo)} to {format_value(setting, setting.hi)}."
     return ""
 
 
-def _toml(setting: Setting, value: object) -> str:
+def toml_value(setting: Setting, value: object) -> str:
     """Formats the value of a setting as a TOML literal. Sizes and durations become strings with a unit."""
     if isinstance(value, bool):
         return "true" if value else "false"

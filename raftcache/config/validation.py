@@ -76,15 +76,15 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
         # No setting holds a secret, so that all may be shown.
         problem = "must have no user or password; give credentials in OTEL_EXPORTER_OTLP_HEADERS"
         yield ConfigViolation("telemetry.otlp_endpoint", problem)
-    if config.redis.keyspace_events.strip("KEA$gxe"):
-        yield ConfigViolation("redis.keyspace_events", "may contain only the letters K, E, A, $, g, x and e")
 
 
 def minimum_of(config: Config, path: str) -> int:
     """Returns the least value that the size limit `path`, such as `limits.frame_bytes_max`, must have for the data that
     the other limits of `config` admit.
     """
-    return max(least for name, _, least, _ in _limit_requirements(config) if name == path)
+    return max(
+        least for name, _, least, _ in (*_limit_requirements(config), *_capacity_requirements(config)) if name == path
+    )
 
 
 def _check_timing(config: Config) -> Iterator[ConfigViolation]:
@@ -188,17 +188,22 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             "limits.memory_bytes_max",
             limits.memory_bytes_max or memtables,
             memtables,
-            f"a storage.memtable_bytes of {format_size(storage.memtable_bytes)}",
+            f"memtables of {format_size(storage.memtable_bytes)}",
         ),
         ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "one frame of limits.frame_bytes_max"),
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
-        ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
+        (
+            "storage.log_bytes_max",
+            storage.log_bytes_max,
+            storage.log_bytes_per_checkpoint,
+            "the log between two checkpoints",
+        ),
         (
             # Writes are refused when a shard is 90 % full. The writes in flight must fit into the last 10 %.
             "storage.shard_bytes_max",
             storage.shard_bytes_max or 10 * limits.in_flight_bytes_max,
             10 * limits.in_flight_bytes_max,
-            "ten times limits.in_flight_bytes_max",
+            "ten times the requests in flight",
         ),
         ("raft.inflight_bytes_max", raft.inflight_bytes_max, raft.append_bytes_max, "one message of append_bytes_max"),
         (

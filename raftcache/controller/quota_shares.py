@@ -126,7 +126,7 @@ def _is_short(claim: QuotaClaim, ideal: int) -> bool:
 
 def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
     """Returns how much of a namespace's `limit` each shard needs: its usage, plus the size of a write that it recently
-    refused for lack of quota, as far as the limit allows. The shards that lack least are served first.
+    refused for lack of quota, as far as the server allows. The shards that lack least are served first.
     """
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)

@@ -282,8 +282,9 @@ class Gateway:
         elif "key" in takes:
             error = KeyTooLong
             setting, bytes_max, advice = "key_bytes_max", self.limits.key_bytes_max, "use a shorter key"
+        limit = "limits.value_bytes_max" if error is ValueTooLarge else "the server"
         return error(
-            f"the request has {size} bytes or more; limits.{setting} allows {bytes_max}: {advice}",
+            f"the request has {size} bytes or more; {limit} allows {bytes_max}: {advice}",
             metadata={"setting": f"limits.{setting}", "limit": str(bytes_max), "actual": str(size)},
         )
 
@@ -292,7 +293,7 @@ class Gateway:
         operations_max = self.limits.batch_operations_max
         if count > operations_max:
             raise BatchTooLarge(
-                f"the batch has {count} operations; limits.batch_operations_max allows {operations_max}: split it",
+                f"the batch has {count} operations; the server allows {operations_max}: split it",
                 metadata={
                     "setting": "limits.batch_operations_max",
                     "limit": str(operations_max),
@@ -313,7 +314,7 @@ def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
     `bytes_max` bytes.
     """
     return Overloaded(
-        f"unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: retry this {what} later",
+        f"unfinished batches and scans hold their limit of {bytes_max} bytes: retry this {what} later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )
 

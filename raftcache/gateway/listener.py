@@ -165,7 +165,7 @@ class ClientLimiter:
         """Returns the error for a call or stream that is refused because too many are in flight."""
         limit = self.limits.in_flight_requests_max
         return Overloaded(
-            f"this node has {self.in_flight} calls in flight; limits.in_flight_requests_max is {limit}: retry later",
+            f"this node has {self.in_flight} calls in flight; the limit is {limit}: retry later",
             metadata={"setting": "limits.in_flight_requests_max", "limit": str(limit)},
         )
 
@@ -182,7 +182,7 @@ class ClientLimiter:
         allowed = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
         if self.request_bytes + size > allowed and self.request_bytes > limit // 8:
             return Overloaded(
-                f"this node has calls of {self.request_bytes} bytes in flight; limits.in_flight_bytes_max is {limit}: retry later",
+                f"this node has calls of {self.request_bytes} bytes in flight; the limit is {limit}: retry later",
                 metadata={"setting": "limits.in_flight_bytes_max", "limit": str(limit)},
             )
         self.in_flight += 1

@@ -40,6 +40,10 @@ from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.time_budget import SharedBudget
 from raftcache.token_bucket import TokenBucket
 
+TRACED_REQUESTS_PER_SECOND_MAX = 200
+"""The most requests that a node traces in a second, however many its clients have sampled. Each span takes about 0.1 ms
+of CPU time; a read has one, and a write five.
+"""
 MESSAGE_SLACK_BYTES = 64 << 10
 """How far a gRPC message may exceed the largest valid request and still be received. The caller then gets the gateway's
 helpful error instead of the transport's.
@@ -131,8 +135,7 @@ def build_listeners(
     machine. Client connections may use file descriptors below `descriptors_max`.
     """
     clock, tracer = node.clock, telemetry.tracer
-    traced_max = config.telemetry.traced_requests_per_second_max
-    trace_limit = TokenBucket(burst=traced_max, per_second=traced_max)
+    trace_limit = TokenBucket(burst=TRACED_REQUESTS_PER_SECOND_MAX, per_second=TRACED_REQUESTS_PER_SECOND_MAX)
     pinned = tuple(DATABASE_NAMESPACES) if config.redis.database_kind == "pinned" else ()
     gateway = Gateway(
         node=TracingSubmitter(submit, tracer, clock, limit=trace_limit) if tracer.active else submit,

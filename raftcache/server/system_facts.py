@@ -1,6 +1,6 @@
 """Collects the `NodeFacts` about this machine for `raftcache doctor`, in a running node or before one starts.
 
-A free-text setting leaves the node only if `PUBLIC_TEXTS` lists it. So a secret setting that is added later is hidden
+A free-text setting leaves the node only if `REPORTED_TEXTS` lists it. So a secret setting that is added later is hidden
 by default.
 """
 
@@ -28,8 +28,8 @@ from raftcache.server.system.tls_reload import CertificateReloader
 from raftcache.telemetry.facts import NodeFacts
 from raftcache.version import BUILD, VERSION
 
-PUBLIC_TEXTS = frozenset(
-    {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host", "redis.keyspace_events"}
+REPORTED_TEXTS = frozenset(
+    {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host"}
     | {"listen.advertise", "tls.cert", "tls.ca", "tls.client_auth", "tls.node_names"}
 )
 """The free-text settings that hold no secrets, and may be reported."""
@@ -93,7 +93,7 @@ class FactsCollector:
             kernel=platform.release(),
             cores=usable_cores(),
             wall_ms=self._clock.wall_ms(),
-            settings=public_settings(self._config),
+            settings=reported_settings(self._config),
             file_system=file_system_of(directory),
             disk_bytes=usage.total,
             disk_free_bytes=usage.free,
@@ -108,7 +108,7 @@ class FactsCollector:
         )
 
 
-def public_settings(config: Config) -> dict[str, Any]:
+def reported_settings(config: Config) -> dict[str, Any]:
     """Returns all settings by `section.key`. A free-text setting that may be secret and is not at its default is
     replaced by `<hidden>`.
     """
@@ -117,7 +117,7 @@ def public_settings(config: Config) -> dict[str, Any]:
         for key, item in section_fields(section).items():
             name, value = f"{section}.{key}", getattr(getattr(config, section), key)
             is_text = setting_of(item).kind in (SettingType.TEXT, SettingType.PER_PORT)
-            hidden = is_text and name not in PUBLIC_TEXTS and value != item.default
+            hidden = is_text and name not in REPORTED_TEXTS and value != item.default
             found[name] = "<hidden>" if hidden else value
     return found
 

@@ -194,7 +194,7 @@ def _require(module: str, *, kind: str, extra: str) -> ModuleType:
         return importlib.import_module(module)
     except ImportError as error:
         raise ConfigError(
-            f'telemetry.tracing = "{kind}" needs packages that are not installed ({error}): '
+            f"OTEL_TRACES_EXPORTER={kind} needs packages that are not installed ({error}): "
             f"install the same wheel or source again with the extras [{extra}]; see `raftcache help install`",
             metadata={"path": "telemetry.tracing"},
         ) from error

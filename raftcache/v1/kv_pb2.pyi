@@ -818,7 +818,7 @@ class ScanRequest(_message.Message):
     """Return only the number of keys. `limit` is then the maximum number to count on one page."""
     shard: _builtins.int
     """If set, only the slots of this shard are scanned. If it has been split, its children are read. Once it has been removed
-    (the setting `split.retention`), a first page gets WRONG_SHARD, and a page token still works.
+    (after ten minutes), a first page gets WRONG_SHARD, and a page token still works.
     """
     page_token: _builtins.bytes
     """The `next_page_token` of the page before, with all other fields as they were; empty for the first page."""
@@ -1376,7 +1376,7 @@ class BatchRequest(_message.Message):
     """The namespace of the operations that name none."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
-        """The operations: at most `limits.batch_operations_max` of them, in at most `limits.batch_bytes_max` bytes."""
+        """The operations: at most 1,000 of them, in at most 4 MiB, which rises with `limits.transaction_bytes_max`."""
 
     def __init__(
         self,

@@ -3,7 +3,7 @@
 isort:skip_file
 What the calls share: conditions, sessions, entries, headers and errors.
 
-Keys and values are bytes. A key has 1 to `limits.key_bytes_max` bytes; an empty value is a value.
+Keys and values are bytes. A key has 1 to 65,536 bytes; an empty value is a value.
 Any other key is absent for reads and deletes.
 Ranges are half-open: `[lo, hi)`.
 """

@@ -79,8 +79,8 @@ def test_the_clients_environment_is_not_looked_at() -> None:
         ("[limit]\n", "limit ({path}): there is no such section; did you mean limits?"),
         ("tick_ms = 5\n", "tick_ms ({path}): there is no such section; did you mean raft.tick_ms?"),
         (
-            "[limits]\nkey_byte_max = 5\n",
-            "limits.key_byte_max ({path}): there is no such setting; did you mean key_bytes_max?",
+            "[limits]\nvalue_byte_max = 5\n",
+            "limits.value_byte_max ({path}): there is no such setting; did you mean value_bytes_max?",
         ),
         ("[limits]\ntick_ms = 5\n", "limits.tick_ms ({path}): there is no such setting; did you mean raft.tick_ms?"),
         ("raft = 5\n", "raft ({path}): 5 is not a section; write [raft] on a line of its own"),
@@ -166,8 +166,8 @@ def test_an_assignment_of_the_command_line_is_split_at_its_first_equals_sign() -
 
 def test_an_assignment_without_a_section_is_told_the_section() -> None:
     """The sample file shows keys without their section."""
-    with pytest.raises(ConfigError, match=r"did you mean storage\.memtable_bytes\?"):
-        parse_assignment("memtable_bytes=1MiB")
+    with pytest.raises(ConfigError, match=r"did you mean storage\.log_bytes_max\?"):
+        parse_assignment("log_bytes_max=1GiB")
 
 
 @pytest.mark.slow

@@ -2,11 +2,12 @@
 
 import re
 import tomllib
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
-from raftcache.config.load import load
+from raftcache.config.load import load, public_fields
 from raftcache.config.settings import Config
 from raftcache.config.show import default, diff, effective, sample
 
@@ -38,12 +39,12 @@ def test_the_difference_to_the_defaults_is_what_was_set() -> None:
     assert "" == diff(Config())
 
 
-def test_the_default_dump_has_every_setting() -> None:
-    """The dump of the defaults has one key for each field of each section."""
-    document = tomllib.loads(default())
-    assert list(document) == list(Config.__dataclass_fields__)
-    for section, table in document.items():
-        assert set(getattr(Config(), section).__dataclass_fields__) == set(table)
+def test_only_public_settings_are_shown_unless_others_are_set() -> None:
+    """An internal limit that has risen with a public one does not count as set."""
+    public = {section: list(items) for section, items in public_fields().items()}
+    for text in (default(), effective(load(flags={"limits.value_bytes_max": "16MiB"}))):
+        assert public == {section: list(table) for section, table in tomllib.loads(text).items()}
+    assert "sync_inline_below_us" in effective(load(flags=FLAGS))
 
 
 @pytest.mark.slow
@@ -51,14 +52,10 @@ def test_every_setting_is_read_by_somebody() -> None:
     """The name of every setting occurs in the code, so no setting is without effect."""
     package = Path(__file__).parents[2] / "raftcache"
     code = "\n".join(path.read_text() for path in package.rglob("*.py") if path.parent.name != "config")
-    code += (package / "config/processes.py").read_text() + (package / "config/settings.py").read_text()
-    document = tomllib.loads(default())
+    code += "".join((package / f"config/{name}.py").read_text() for name in ("processes", "ports"))
+    code += " ".join(re.findall(r"self\.\w+", (package / "config/settings.py").read_text()))
+    document = asdict(Config())
     assert [] == [key for table in document.values() for key in table if not re.search(rf"\.{key}\b", code)]
-
-
-def test_the_sample_file_that_ships_is_the_generated_one() -> None:
-    """Regenerate with: raftcache config sample > deploy/raftcache.toml"""
-    assert sample() == SAMPLE.read_text()
 
 
 def test_the_sample_file_says_the_defaults(tmp_path: Path) -> None:
@@ -70,4 +67,4 @@ def test_the_sample_file_says_the_defaults(tmp_path: Path) -> None:
     path = tmp_path / "uncommented.toml"
     path.write_text("\n".join(lines))
     assert default() == effective(load(path=path))
-    assert len(tomllib.loads(path.read_text())["limits"]) == len(Config().limits.__dataclass_fields__)
+    assert len(tomllib.loads(path.read_text())["limits"]) == len(public_fields()["limits"])

@@ -51,7 +51,7 @@ BAD = {
         "Put",
         kv_pb2.PutRequest(key=b"k" * 65_537),
         "KEY_TOO_LONG",
-        ("65537 bytes", "limits.key_bytes_max allows 65536", "shorten"),
+        ("65537 bytes", "the server allows 65536", "shorten"),
     ),
     "key of a read too long": ("Get", kv_pb2.GetRequest(key=bytes(MIB + 1)), "KEY_TOO_LONG", ("cannot exist",)),
     "empty key": ("Put", kv_pb2.PutRequest(value=b"v"), "INVALID_REQUEST", ("the key is empty", "at least one byte")),
@@ -78,13 +78,13 @@ BAD = {
         "Batch",
         kv_pb2.BatchRequest(operations=[get(b"k")] * 1001),
         "BATCH_TOO_LARGE",
-        ("1001", "limits.batch_operations_max", "1000"),
+        ("1001", "allows 1000"),
     ),
     "too many bytes": (
         "Batch",
         kv_pb2.BatchRequest(operations=[put(b"k", bytes(MIB))] * 4),
         "BATCH_TOO_LARGE",
-        ("limits.batch_bytes_max", str(4 * MIB)),
+        (f"allows {4 * MIB}",),
     ),
     "keys of two slots": (
         "Transaction",
@@ -262,7 +262,7 @@ def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_g
     assert 0 < len(refused_) == len(operations) - len(served)
     assert {"OVERLOADED"} == {error.reason for error in refused_}
     assert all(error.definite and error.retryable for error in refused_)
-    assert f"limits.in_flight_requests_max is {IN_FLIGHT_MAX}" in refused_[0].message
+    assert f"the limit is {IN_FLIGHT_MAX}" in refused_[0].message
     assert len(refused_) == node.metric("raftcache_rpc_overloaded_total")
     assert 0 == node.metric("raftcache_rpc_inflight"), "what was refused holds nothing"
 

@@ -881,7 +881,7 @@ class Shard(_message.Message):
     state_bytes: _builtins.int
     """The bytes of one replica's state; unset = unknown."""
     closed: _builtins.bool
-    """Whether a split has replaced it by two new shards. It is deleted after the time of the setting `split.retention`."""
+    """Whether a split has replaced it by two new shards. It is deleted after ten minutes."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotRange]:
         """The slots it owns. A shard that a split is still filling, or has closed, owns none."""

@@ -184,7 +184,7 @@ class _LargestRecord:
             hint = larger_values_hint(min(size, VALUE_BYTES_CEILING))
             if size > VALUE_BYTES_CEILING:
                 # Only a page of a collection, which holds several values, can be this large.
-                hint += f"\nalso set limits.batch_bytes_max to {size // MIB + 2}MiB"
+                hint += f"\nalso set limits.transaction_bytes_max to {size // MIB + 2}MiB"
             raise CliError(
                 f"the backup has a value of {size} bytes, more than this cluster's limits.value_bytes_max allows",
                 code=ExitCode.USAGE,

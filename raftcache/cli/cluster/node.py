@@ -65,7 +65,7 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     """Add a fresh node to the cluster, or all nodes of a host.
 
     PEER_ADDRESS is where it listens for other nodes. It holds no data at first; the cluster moves its share to it
-    after a minute (balance.after), or the command says why not. For a node that is a member already, the command updates its addresses.
+    after a minute, or the command says why not. For a node that is a member already, the command updates its addresses.
 
     \b
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &

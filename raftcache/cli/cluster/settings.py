@@ -85,11 +85,8 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
     heal.limit             40%   do not heal while more nodes are down
     balance                on    spread replicas evenly
     balance.leaders        on    spread leaders evenly; relieve slow nodes
-    balance.after          1m    delay after a node joined or an operator acted
-    balance.pin            24h   do not move shards that were moved by hand
     split                  on    split shards by size, by load and for new nodes
     split.size             2GiB  split a shard that is larger
-    split.retention        10m   keep a shard this long after its split
     client-cache           on    see `raftcache help client-cache`
     jobs.moves-max         8     replicas that move at once; 0 pauses
     jobs.bytes-per-second  0     limit of their snapshots; 0: none

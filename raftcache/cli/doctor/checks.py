@@ -28,8 +28,8 @@ UNFIT_FILE_SYSTEMS = {
 """The file system types that should not hold a data directory, each with the reason."""
 UNIFORM_SETTINGS = {
     **dict.fromkeys(("raft.tick_ms", "raft.election_timeout_ticks"), FAILURE),
-    **dict.fromkeys(("raft.heartbeat_ticks", "storage.shard_bytes_max", "limits.frame_bytes_max"), WARNING),
-    **dict.fromkeys(("limits.key_bytes_max", "limits.value_bytes_max", "limits.batch_bytes_max"), WARNING),
+    **dict.fromkeys(("raft.heartbeat_ticks", "storage.shard_bytes_max"), WARNING),
+    **dict.fromkeys(("limits.key_bytes_max", "limits.value_bytes_max", "limits.transaction_bytes_max"), WARNING),
 }
 """The settings that should be equal on all nodes, each with the verdict for a difference."""
 NAMES_SHOWN_MAX = 5

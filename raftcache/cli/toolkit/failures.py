@@ -120,9 +120,12 @@ def _limit_hint(error: errors.RaftCacheError) -> str:
     setting, limit = (error.metadata.get(name, "") for name in ("setting", "limit"))
     if not setting.endswith("_bytes_max") or not limit.isdecimal():
         return ""
+    from raftcache.config.load import public_fields
     from raftcache.config.quantities import format_size
 
-    return f"{setting} is {format_size(int(limit))}"
+    is_internal = setting.removeprefix("limits.") not in public_fields()["limits"]
+    name = "the limit" if is_internal else setting
+    return f"{name} is {format_size(int(limit))}"
 
 
 def _lookup_by_class(table: dict[str, _Value], error: errors.RaftCacheError, otherwise: _Value) -> _Value:

@@ -405,7 +405,7 @@ class RedisConnection(ClientSocket):
         """Logs that the client holds too much memory, and closes the connection at once."""
         self._env.stats.evicted_clients += 1
         self._listener.limiter.on_refused(
-            self.address, "", f"the client holds {self.held_bytes} bytes of limits.in_flight_bytes_max"
+            self.address, "", f"the client holds {self.held_bytes} bytes of the memory for requests"
         )
         self.abort()
 

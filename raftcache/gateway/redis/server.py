@@ -141,7 +141,7 @@ class RedisServer:
         if limiter.in_flight > limiter.limits.in_flight_requests_max:
             raise limiter.overloaded_error()
         if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
+            raise Overloaded("requests in flight have reached their memory limit")
         client = RedisClient(self.services, self.dispatcher, self.table, NoSocket(login), 0, self._blocked.start)
         client.namespace = namespace
         return await run_detached(client, commands)

@@ -72,8 +72,8 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
     wait = SETTINGS["balance.after"].format(metadata.settings.balance_after_ms)
     shards, nodes = len(metadata.owners()), len(metadata.remaining_localities())
     if metadata.settings.split and metadata.settings.balance_leaders and shards < nodes:
-        return f"it holds no replicas yet, and a shard is split to give it a share after {wait} (balance.after)"
-    return f"it holds no replicas yet, and balance begins to move its share to it after {wait} (balance.after)"
+        return f"it holds no replicas yet, and a shard is split to give it a share after {wait}"
+    return f"it holds no replicas yet, and balance begins to move its share to it after {wait}"
 
 
 def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: ClusterMetadata) -> str:

@@ -93,7 +93,7 @@ class ClientCacheHub:
         if not client.may_connect(clients_max):
             self.totals.refusals["limit"] += 1
             raise Overloaded(
-                f"client-cache.clients-max is {clients_max}, and this user has its share: read without a cache"
+                f"a node serves {clients_max} caching clients, and this user has its share: read without a cache"
             )
         self.clients[token] = client
         client.count(clients=1)

@@ -57,7 +57,7 @@ class VerificationQueue:
         self._failed.clear()
 
     def _start_next(self) -> None:
-        """Starts the verifications that have waited longest, as far as the limit allows."""
+        """Starts the verifications that have waited longest, as far as the server allows."""
         while self._free_slots and self._waiting:
             replica = self._waiting.popleft()
             if self._is_waiting(replica):

@@ -189,8 +189,8 @@ class Router:
         settings = self._settings
         return Overloaded(
             f"this node has {len(self._pending) - 1} requests of {self._pending.bytes} bytes in flight; "
-            f"limits.in_flight_requests_max is {settings.limits.in_flight_requests_max}, "
-            f"limits.in_flight_bytes_max is {settings.limits.in_flight_bytes_max}: retry later"
+            f"the limit is {settings.limits.in_flight_requests_max} requests "
+            f"or {settings.limits.in_flight_bytes_max} bytes: retry later"
         )
 
     # --- Routing ------------------------------------------------------------------------------------------------------

@@ -261,11 +261,9 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
     """Returns the error for watchers whose next changes no reachable replica keeps any more. It tells them to list the
     keys again.
     """
-    setting = (
-        "storage.watch_history_bytes" if fetch.source == fetch.shard else "storage.watch_history_bytes, split.retention"
-    )
+    split = "" if fetch.source == fetch.shard else ", or its split was too long ago"
     return Compacted(
-        f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept ({setting}): "
+        f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes{split}): "
         "list the keys again, then watch from the position that comes with this error",
         metadata={"shard": str(fetch.shard), "revision": str(max(fetch.newest_revision, fetch.after))},
     )

@@ -105,7 +105,7 @@ def check_key(key: bytes, limits: LimitsSection) -> None:
         raise InvalidRequest("the key is empty; keys have at least one byte")
     if len(key) > limits.key_bytes_max:
         raise KeyTooLong(
-            f"the key {describe_key(key)} has {len(key)} bytes; limits.key_bytes_max allows {limits.key_bytes_max}: shorten "
+            f"the key {describe_key(key)} has {len(key)} bytes; the server allows {limits.key_bytes_max}: shorten "
             f"it, or put a hash of the long part in its place",
             metadata=limit_metadata("key_bytes_max", limits.key_bytes_max, len(key)),
         )

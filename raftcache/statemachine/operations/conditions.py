@@ -164,7 +164,7 @@ class ConditionalWrite(KeyOperation):
         count, items_max = len(self.conditions), limits.transaction_operations_max
         if count > items_max:
             raise BatchTooLarge(
-                f"the operation has {count} conditions; limits.transaction_operations_max allows {items_max}",
+                f"the operation has {count} conditions; the server allows {items_max}",
                 metadata=limit_metadata("transaction_operations_max", items_max, count),
             )
         for condition in self.conditions:

@@ -67,7 +67,7 @@ class Transaction(Operation):
         ):
             if count > items_max:
                 raise BatchTooLarge(
-                    f"`{name}` of the transaction has {count} items; limits.transaction_operations_max allows "
+                    f"`{name}` of the transaction has {count} items; the server allows "
                     f"{items_max}: split the transaction",
                     metadata=limit_metadata("transaction_operations_max", items_max, count),
                 )

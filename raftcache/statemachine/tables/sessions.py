@@ -421,12 +421,12 @@ class SessionTable:
             why = f"its reply was acknowledged: every number below {first} was"
         elif sequence >= first + limits.window:
             why = (
-                f"limits.session_window allows {limits.window} numbers from the first unacknowledged one, {first}: "
+                f"the server allows {limits.window} numbers from the first unacknowledged one, {first}: "
                 f"wait for replies, and send a higher first_unacked"
             )
         else:
             why = (
-                f"the session's kept replies have {session.reply_bytes} bytes, and limits.session_reply_bytes_max is "
+                f"the session's kept replies have {session.reply_bytes} bytes, and the limit is "
                 f"{limits.reply_bytes_max}: wait for replies, and send a higher first_unacked"
             )
         return Failure(SessionWindow.reason, f"sequence number {sequence} of session {session.id} is refused: {why}")

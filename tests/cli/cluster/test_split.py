@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftcache.catalog.jobs import DrainSpec
-from raftcache.catalog.settings import SETTINGS
+from raftcache.catalog.settings import PUBLIC_SETTINGS
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.ids import NodeId
 from raftcache.statemachine.model.slots import slot_of
@@ -79,7 +79,7 @@ def test_cluster_show_has_the_changed_setting_among_all_others(nodes: InProcessC
     """The node supplies the defaults. With a name, the command prints only the value, for scripts."""
     run("cluster", "set", "split.retention", "1d")
     rows = [line.split() for line in run("cluster", "show").stdout.splitlines()[1:]]
-    assert sorted(SETTINGS) == [row[0] for row in rows]
+    assert sorted([*PUBLIC_SETTINGS, "split.retention"]) == [row[0] for row in rows]
     assert ["split.retention", "24h", "10m"] in rows
     assert "2GiB\n" == run("cluster", "show", "split.size").stdout
     assert ExitCode.NOT_FOUND == run("cluster", "show", "splits").exit_code

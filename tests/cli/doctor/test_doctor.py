@@ -17,13 +17,13 @@ from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, run_
 from raftcache.cli.doctor.collect import _check_status
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
-from raftcache.server.system_facts import file_system_of, public_settings
+from raftcache.server.system_facts import file_system_of, reported_settings
 from raftcache.telemetry.facts import NodeFacts
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running, wait_until
 
-SETTINGS = public_settings(Config())
+SETTINGS = reported_settings(Config())
 SOUND = NodeFacts(
     version="1", build="compiled", python="3", kernel="6", cores=8, wall_ms=1000, settings=SETTINGS,
     file_system="ext4", disk_bytes=100 << 30, disk_free_bytes=50 << 30, files_max=65536, files_open=50,
@@ -141,7 +141,7 @@ def test_free_text_in_settings_is_hidden() -> None:
     config = Config(
         tls=TlsSection(key="secret"), telemetry=TelemetrySection(otlp_endpoint="https://me:secret@collector")
     )
-    assert "secret" not in str(public_settings(config))
+    assert "secret" not in str(reported_settings(config))
 
 
 def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:

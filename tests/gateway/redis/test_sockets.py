@@ -82,7 +82,7 @@ def test_a_client_that_never_reads_is_evicted(cluster: Cluster) -> None:
                 deaf.sendall(flood)
                 assert memory(node.process.pid).anonymous - before < 200 << 20
         assert 100_000 == other.strlen("large")
-    wait_until(lambda: "of limits.in_flight_bytes_max" in node.tail(), "the log to name the limit")
+    wait_until(lambda: "of the memory for requests" in node.tail(), "the log to name the limit")
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def test_join_tells_new_nodes_from_members() -> None:
     nodes = cluster(spares=0)
     new, asked = nodes.add(), nodes[1].administration
     assert (
-        "node n4 (4) at 127.0.0.1:7004 has joined; it holds no replicas yet, and balance begins to move its share to it after 1m (balance.after)"
+        "node n4 (4) at 127.0.0.1:7004 has joined; it holds no replicas yet, and balance begins to move its share to it after 1m"
     ) == joined(nodes, new)
     assert "node n2 (2) at 127.0.0.1:7002 is a member already; it holds 2 replicas" == joined(nodes, nodes[2])
     administer(nodes, asked.jobs.submit(DrainSpec((new.node,))))

@@ -279,7 +279,7 @@ def with_passwords(table: AuthTable, *passwords: bytes) -> AuthTable:
         (True, lambda table, token: table.without_token(token_id_of(token)), 401),
         (True, lambda table, token: table.with_changed_user("ada", replace(table.user("ada"), roles=())), 403),
     ],
-    ids=["auth", "user", "password", "token", "role"],
+    ids=["user", "password", "token", "role"],
 )
 async def test_a_revocation_holds_for_open_sessions(
     guarded: Guarded, by_token: bool, revoke: Callable[[AuthTable, bytes], AuthTable], expected: int

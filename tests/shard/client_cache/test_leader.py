@@ -389,7 +389,7 @@ def test_the_limits_on_copies_and_clients_hold(leader) -> None:
     """One client gets at most a quarter of the copies."""
     configure(leader, client_cache_copies_max=4, client_cache_clients_max=5)
     clients = [SteppedCachingClient(leader) for _ in range(6)]
-    assert "clients-max" in clients.pop().finished[0].message
+    assert "5 caching clients" in clients.pop().finished[0].message
     assert "limit" == clients[0].hold(b"k").refusal_of(b"more than a quarter")
     assert ["", "", "", "limit"] == [each.refusal_of(b"k") for each in clients[1:]]
 

@@ -1,6 +1,6 @@
 """Namespaces that do not evict. One after the other is created, filled in bursts that favour one shard, and dropped.
 
-quota exceeded      more keys were acknowledged than the limit allows; nobody deletes any
+quota exceeded      more keys were acknowledged than the server allows; nobody deletes any
 lent twice          the newest shares of the open shards add up to more than the limit
 write after drop    a put succeeded in a shard that, or whose ancestor, had called the namespace dropped before
 in the end          every shard has the metadata's namespaces, and no record of a dropped one

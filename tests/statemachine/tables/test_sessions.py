@@ -138,7 +138,7 @@ def test_numbers_outside_the_window_are_refused() -> None:
     assert isinstance(shard.one(Increment(b"n"), SessionStamp(session, 4, 1)), IncrementResult)
     ahead = shard.refused(Increment(b"n"), SessionStamp(session, 5, 1))
     assert "SESSION_WINDOW" == ahead.reason
-    assert "limits.session_window allows 4" in ahead.message
+    assert "the server allows 4" in ahead.message
     # The refused number is free: with a higher first_unacked it is applied.
     assert isinstance(shard.one(Increment(b"n"), SessionStamp(session, 5, 3)), IncrementResult)
     below = shard.refused(Increment(b"n"), SessionStamp(session, 2, 1))
@@ -245,7 +245,7 @@ def test_a_session_full_of_replies_takes_no_new_commands() -> None:
         shard.one(Put(b"k", b""), SessionStamp(session, sequence, 1))
     full = shard.refused(Put(b"k", b""), SessionStamp(session, 3, 1))
     assert "SESSION_WINDOW" == full.reason
-    assert "limits.session_reply_bytes_max" in full.message
+    assert "kept replies" in full.message
     assert WriteResult(2) == shard.one(Put(b"k", b""), SessionStamp(session, 2, 1))  # type: ignore[arg-type]
     assert WriteResult(3) == shard.one(Put(b"k", b""), SessionStamp(session, 3, 2))  # type: ignore[arg-type]
 

@@ -153,7 +153,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
         shards=map(_shard_message, info.shards),
         jobs=map(job_message, info.jobs),
         findings=map(finding_message, info.findings),
-        default_settings=defaults_as_text(),
+        default_settings=defaults_as_text(info.settings),
     )
 
 

@@ -110,7 +110,9 @@ def result_too_large(*, reads: bool, bytes_max: int, setting: str = "") -> RaftC
     With `reads` it is `Overloaded`, which may be retried. Otherwise it is `OutcomeUnknown`, because the write took
     effect. `setting` names the server's limit that was hit; if it is empty, the limit is the client's.
     """
-    if setting:
+    if setting == "limits.in_flight_bytes_max":
+        limit = f"the values in all responses of this node are limited to {bytes_max} bytes"
+    elif setting:
         limit = f"the values in a response are limited by {setting}, {bytes_max} bytes"
     else:
         limit = f"this client accepts responses of up to {bytes_max} bytes, unless it sends a higher {_FIELD} in its metadata"

@@ -396,7 +396,7 @@ class RedisClient(ClientState):
         if command.serve is None and limiter.in_flight > limiter.limits.in_flight_requests_max:
             raise limiter.overloaded_error()
         if command.serve is None and gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
+            raise Overloaded("requests in flight have reached their memory limit")
         if on_accepted is not None:
             command.parser.call(on_accepted, arguments, self)
         return call

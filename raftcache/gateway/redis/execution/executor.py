@@ -123,7 +123,7 @@ class LeaderExecutor:
         """
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            done(Overloaded("requests in flight have reached limits.in_flight_bytes_max at the leader"))
+            done(Overloaded("requests in flight have reached their memory limit at the leader"))
             return
         call = decode_leader_call(message, gateway.clock.monotonic_ns())
         run = RunningCall(gateway, call, done)

@@ -176,7 +176,7 @@ class CostMeter:
         size += self._decoded_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
         if size > gateway.limits.transaction_bytes_max and others_bytes > gateway.limits.in_flight_bytes_max // 2:
-            raise Overloaded("other large requests hold half of limits.in_flight_bytes_max at the leader")
+            raise Overloaded("other large requests hold half of the memory for requests at the leader")
         self._set_held_bytes(size)
 
     def _set_held_bytes(self, size: int) -> None:

@@ -30,6 +30,8 @@ from raftcache.statemachine.model.collection_records import root_head_of
 from raftcache.statemachine.model.slots import serial_of
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
+DEFAULT_EVENT_FLAGS: Final = "AKE"
+"""The value of notify-keyspace-events at a start: all events, because they cost nothing while nobody subscribes."""
 CHECK_SECONDS: Final = 0.1
 """The interval at which the watcher is checked and reopened. It is one Raft tick, because an earlier retry would not
 help.
@@ -66,7 +68,7 @@ class KeyspaceNotifier:
     """
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
-        self.event_flags: str = env.settings.keyspace_events
+        self.event_flags: str = DEFAULT_EVENT_FLAGS
         """Which events are published, as the flags of Redis' `notify-keyspace-events`, such as `AKE`."""
         self._env = env
         self._pubsub = pubsub

@@ -216,7 +216,7 @@ class PubSub:
         Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
         """
         if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 4:
-            raise Overloaded("undelivered published messages hold a quarter of limits.in_flight_bytes_max")
+            raise Overloaded("undelivered published messages hold a quarter of the memory for requests")
         self._broadcast(messages, done)
 
     def publish_in_background(self, messages: list[bytes]) -> None:
@@ -242,7 +242,7 @@ class PubSub:
         """
         self.nodes.check_lease()
         if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 2:
-            reason = "a published message was dropped: undelivered messages hold half of limits.in_flight_bytes_max"
+            reason = "a published message was dropped: undelivered messages hold half of the memory for requests"
             self._env.limiter.on_refused("", "", reason)
             done(Overloaded(reason))
         else:

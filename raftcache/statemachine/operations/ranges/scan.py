@@ -53,21 +53,20 @@ class Scan(Operation):
         for name, bound in (("lo", self.lo), ("hi", self.hi or b"")):
             if len(bound) > longest:
                 raise KeyTooLong(
-                    f"`{name}` of the scan has {len(bound)} bytes; limits.key_bytes_max allows keys of "
-                    f"{limits.key_bytes_max}",
+                    f"`{name}` of the scan has {len(bound)} bytes; the server allows keys of {limits.key_bytes_max}",
                     metadata=limit_metadata("key_bytes_max", limits.key_bytes_max, len(bound)),
                 )
         if len(self.start) > FOLDED_KEY_BYTES:
             raise InvalidRequest(f"no scan continues at a key of {len(self.start)} bytes: start again without a token")
         if not 1 <= self.limit <= limits.scan_entries_max:
             raise InvalidRequest(
-                f"the scan's limit is {self.limit}; limits.scan_entries_max allows 1 to {limits.scan_entries_max}: "
+                f"the scan's limit is {self.limit}; the server allows 1 to {limits.scan_entries_max}: "
                 f"ask for less and go on at `next_key`",
                 metadata=limit_metadata("scan_entries_max", limits.scan_entries_max, self.limit),
             )
         if not 1 <= self.bytes_max <= limits.scan_bytes_max:
             raise InvalidRequest(
-                f"the scan's bytes_max is {self.bytes_max}; limits.scan_bytes_max allows 1 to "
+                f"the scan's bytes_max is {self.bytes_max}; the server allows 1 to "
                 f"{limits.scan_bytes_max}: ask for less and go on at `next_key`",
                 metadata=limit_metadata("scan_bytes_max", limits.scan_bytes_max, self.bytes_max),
             )

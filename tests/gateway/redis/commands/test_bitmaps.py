@@ -50,7 +50,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, groups: int) -> None:
 
 
 def test_large_bitmaps_are_read_in_pieces(redis: socket.socket) -> None:
-    """Counts and positions are right across the borders of the pieces, up to the last bit that the limit allows."""
+    """Counts and positions are right across the borders of the pieces, up to the last bit that the server allows."""
     both, last = Comparison(redis), (8 << 20) - 1
     both.check(*[f"SETBIT k {offset} 1" for offset in (last, 2**19 - 1, 2**19, 2**19 + 3)], "BITOP NOT {k}2 k")
     for key, bit in ("k", 1), ("{k}2", 0):

@@ -41,7 +41,7 @@ def test_a_long_key_holds_a_collection() -> None:
     fields = [word for number in range(40) for word in (b"%d" % number, bytes(500))]
     replies = wire.pipeline([b"HSET", ONE, *fields], [b"EXPIRE", ONE, b"99"], [b"RENAME", ONE, TWO], [b"TYPE", TWO])
     assert [40, 1, b"OK", b"hash"] == replies
-    assert "limits.key_bytes_max" in wire.call([b"RENAME", TWO, TOO_LONG])
+    assert "allows 65536" in wire.call([b"RENAME", TWO, TOO_LONG])
     assert [bytes(500), None] == wire.pipeline([b"HGET", TWO, b"39"], [b"HGET", TOO_LONG, b"39"])
     assert [[TWO], 1, 0] == wire.pipeline("KEYS *", [b"DEL", TWO], "DBSIZE")
 
@@ -70,7 +70,7 @@ def test_a_key_that_cannot_exist_is_absent() -> None:
         assert [None, 0, -2, 0, None, 0, 0] == wire.pipeline(*asked)
         assert [b"v", None] == wire.call([b"MGET", b"{t}k", key])
         assert "key" in wire.call([b"MSET", b"{t}k", b"other", key, b"v"])
-    assert "limits.key_bytes_max" in wire.call([b"RENAME", b"{t}k", TOO_LONG])
+    assert "allows 65536" in wire.call([b"RENAME", b"{t}k", TOO_LONG])
     assert [b"v", 1] == wire.pipeline("GET {t}k", "DBSIZE")
 
 

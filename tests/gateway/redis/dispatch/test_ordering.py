@@ -107,7 +107,7 @@ def test_long_transactions_and_limits() -> None:
     wire = RedisServers(4, shards=2).connect()
     for tag in ("", "{t}"):
         assert [1] * 1500 == wire.pipeline("MULTI", *[f"INCR {tag}{n}" for n in range(1500)], "EXEC")[-1]
-    assert "limits.key_bytes_max" in wire.call("INCR " + "k" * 65_537)
+    assert "allows 65536" in wire.call("INCR " + "k" * 65_537)
     assert "limits.value_bytes_max" in wire.call([b"SET", b"k", bytes(2 << 20)])
     assert [b"OK"] * 7 == wire.pipeline(*[[b"SET", b"k", bytes(800_000)]] * 7)
     assert [b"OK", 1, 1, 0] == [wire.call(each) for each in ("SET k v PX 1400", "TTL k", "PEXPIRE k 400", "TTL k")]

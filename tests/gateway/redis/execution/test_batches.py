@@ -75,7 +75,7 @@ def test_a_script_runs_once_however_many_keys_it_has_not_declared(
     [
         ("while true do end", "script_cpu_ms"),
         ("while true do pcall(coroutine.wrap(function() while true do end end)) end", "script_cpu_ms"),
-        ("local s = 'x' while true do s = s .. s end", "script_memory_bytes"),
+        ("local s = 'x' while true do s = s .. s end", "bytes of memory"),
         ("redis.call('get', 'elsewhere')", "CROSSSLOT"),
     ],
     ids=["loop", "loop that evades hooks", "memory", "refusal"],

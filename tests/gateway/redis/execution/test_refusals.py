@@ -30,7 +30,7 @@ def wire(servers: RedisServers) -> Wire:
         ("redis.pcall('object', 'freq', 'k')", "'object freq'"),
         ("redis.pcall('keys', '*')", "does not allow 'keys'"),
         ("redis.pcall('select', 1)", "does not allow 'select'"),
-        ("redis.pcall('incr', '{k}' .. ('x'):rep(65536))", "limits.key_bytes_max"),
+        ("redis.pcall('incr', '{k}' .. ('x'):rep(65536))", "allows 65536"),
         ("redis.pcall('incr', '')", "the key is empty"),
         ("redis.pcall('append', 'k', ('x'):rep(2^20))", "limits.value_bytes_max"),
         ("redis.pcall('setrange', 'k', 2^20, 'x')", "limits.value_bytes_max"),

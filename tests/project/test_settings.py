@@ -1,0 +1,84 @@
+"""Users meet at most 60 settings, all on one page, and nothing sends them to an internal one."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from raftcache.catalog.settings import PUBLIC_SETTINGS, SETTINGS, defaults_as_text
+from raftcache.cli.cluster.settings import set_
+from raftcache.config.load import load, public_fields, section_fields, section_names
+from raftcache.config.settings import SettingType, setting_of
+from raftcache.errors import ConfigError
+
+TOP = Path(__file__).parents[2]
+PUBLIC = [*(f"{section}.{key}" for section, items in public_fields().items() for key in items), *PUBLIC_SETTINGS]
+ALL = [*(f"{section}.{key}" for section in section_names() for key in section_fields(section)), *SETTINGS]
+INTERNAL = re.compile(rf"\b(?:{'|'.join(re.escape(name) for name in ALL if name not in PUBLIC)})\b")
+
+
+def test_the_reference_lists_at_most_60_settings() -> None:
+    """The settings of a node and those of the cluster count together."""
+    page = (TOP / "docs/operating/settings-reference.md").read_text()
+    assert PUBLIC == re.findall(r"^\| `(.+?)`", page, re.MULTILINE), "run `make docs`"
+    assert len(PUBLIC) <= 60
+
+
+def test_no_document_or_deployment_names_an_internal_setting() -> None:
+    """A document gives the value instead."""
+    patterns = ("README.md", "SECURITY.md", "docs/**/*.md", "deploy/**/*.yaml", "deploy/*.toml", "proto/**/*.proto")
+    paths = [path for pattern in patterns for path in TOP.glob(pattern)]
+    assert [] == [(path.name, name) for path in paths for name in INTERNAL.findall(path.read_text())]
+
+
+@pytest.mark.slow
+def test_no_message_names_an_internal_setting() -> None:
+    """Only the rules between settings may, for somebody who has set one. A name alone identifies a limit in metadata."""
+    found = []
+    for path in TOP.glob("raftcache/**/*.py"):
+        if path != TOP / "raftcache/config/validation.py" and INTERNAL.search(source := path.read_text()):
+            nodes = list(ast.walk(ast.parse(source)))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+            found += [(path.name, text) for text in texts if " " in text and INTERNAL.search(text)]
+    assert [] == found
+
+
+def test_no_public_size_needs_an_internal_setting() -> None:
+    """Each works at the top of its range, and at the bottom it works or is refused in public terms."""
+    for section in ("storage", "limits"):
+        for key, item in public_fields()[section].items():
+            setting = setting_of(item)
+            unit = "B" if setting.kind is SettingType.SIZE else ""
+            load(flags={f"{section}.{key}": f"{setting.hi}{unit}"})
+            try:
+                load(flags={f"{section}.{key}": f"{setting.lo + 1}{unit}"})
+            except ConfigError as error:
+                assert [] == INTERNAL.findall(f"{error.message} {error.metadata}")
+
+
+def test_the_help_of_cluster_set_has_the_public_settings_and_their_defaults() -> None:
+    """It is written by hand, to fit a terminal."""
+    listed = re.findall(r"^ *([a-z.-]+)(?: {2,}| \(.*; default )([\w%]+)", set_.help or "", re.MULTILINE)
+    assert defaults_as_text() == {name: "0B" if value == "0" else value for name, value in listed}
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("tls.peer_cert", "use tls.cert"),
+        ("tls.client_ca", 'tls.client_auth = "required"'),
+        ("tls.redis_cluster_client_auth", "use tls.client_auth"),
+        ("listen.advertise_peer", "use listen.advertise"),
+        ("redis.keyspace_events", "CONFIG SET"),
+        ("telemetry.traced_requests_per_second_max", "help tracing"),
+        ("raft.heartbeat_tick", "the valid names are tick_ms "),
+    ],
+)
+def test_a_removed_or_unknown_setting_is_refused_with_advice(tmp_path: Path, name: str, advice: str) -> None:
+    """The error names the file and what to use, and suggests no internal setting."""
+    path = tmp_path / "node.toml"
+    path.write_text(f'{name} = "x"')
+    with pytest.raises(ConfigError, match=rf"{name} .*node\.toml.*no such setting.*{advice}"):
+        load(path=path)
