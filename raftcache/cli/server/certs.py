@@ -34,11 +34,11 @@ def certs() -> None:
     A node then runs with
 
     \b
-    --set tls.client_cert=certs/node-n1.crt --set tls.client_key=certs/node-n1.key \\
-    --set tls.client_ca=certs/ca.crt \\
-    --set tls.peer_cert=certs/node-n1.crt --set tls.peer_key=certs/node-n1.key --set tls.peer_ca=certs/ca.crt
+    --set tls.cert=certs/node-n1.crt --set tls.key=certs/node-n1.key \\
+    --set tls.ca=certs/ca.crt
 
-    and a client with --tls-ca certs/ca.crt --tls-cert certs/client-backup.crt --tls-key certs/client-backup.key.
+    and a client with --tls-ca certs/ca.crt. If the node has --set tls.client_auth=required, the client adds --tls-cert
+    certs/client-backup.crt --tls-key certs/client-backup.key.
     """
 
 
