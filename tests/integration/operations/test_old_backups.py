@@ -1,6 +1,6 @@
-"""A backup that release 0.3.0 saved restores into this release, whatever else has changed.
+"""The backups that earlier releases saved restore into this release, whatever else has changed.
 
-Never save `backup-0.3.0/` again: it stands for the backups that users have.
+Never save `backup-0.3.0/` or `backup-0.4.0/` again: they stand for the backups that users have.
 """
 
 import json
@@ -67,3 +67,34 @@ def test_the_policy_lfu_of_release_0_3_0_is_restored_as_s3fifo() -> None:
     manifest = BackupManifest.decode(json.dumps(fields).encode(), path=str(path))
     (pages,) = [namespace for namespace in manifest.namespaces if namespace.name == "pages"]
     assert admin_pb2.EVICTION_S3FIFO == admin_pb2.Eviction.Value(f"EVICTION_{pages.eviction.name}")
+
+
+@pytest.mark.slow
+def test_backup_of_release_0_4_0_is_restored(tmp_path: Path) -> None:
+    """Collections, long keys, namespaces, users and fences survive. Leases, their keys and a held lock are left out."""
+    port, numbers, last_token = free_port(), range(1000), 3
+    with running(tmp_path, nodes=1, shards=3, settings={"listen.redis": f"127.0.0.1:{port}"}) as cluster:
+        operate(cluster, "backup", "restore", str(BACKUP.with_name("backup-0.4.0")))
+        with Client(cluster.endpoints, timeout=60) as rc:
+            # The key `leased` is in the backup too, with a lease of 80 years.
+            expected = {b"twice": b"2", b"lasting": b"x", b"long" * 200: b"x", b"guarded": b"x"}
+            assert expected == {entry.key: entry.value for entry in rc.scan()}
+            assert 2 == rc.get("twice").version
+            assert 0 < rc.get("lasting").ttl < 90 * 365 * 86400
+            with pytest.raises(Fenced):
+                rc.put("guarded", b"late", guard=Guard(b"job", last_token - 1))
+            with rc.lock("job", wait=0) as lock:
+                assert lock.token > last_token
+        with Client(cluster.endpoints, namespace="pages", timeout=60) as pages:
+            assert b"<html>" == pages.get("home").value
+        with Redis("127.0.0.1", port, 3, decode_responses=True) as redis:
+            assert {"a": "1"} == redis.hgetall("small")
+            assert {f"field {number}": str(number) for number in numbers} == redis.hgetall("hash")
+            assert list(map(str, numbers)) == redis.lrange("list", 0, -1)
+            assert set(map(str, numbers)) == set(redis.smembers("set"))
+            scores = dict(redis.zrange("ranks", 0, -1, withscores=True))
+            assert {f"member {number}": number / 2 for number in numbers} == scores
+            assert [("5-1", {"a": "1"})] == redis.xrange("stream")
+        assert "pinned" in operate(cluster, "namespace", "show", "redis-3")
+        assert "lru" in operate(cluster, "namespace", "show", "pages")
+        assert "ada" in operate(cluster, "auth", "user", "list")
