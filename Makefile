@@ -247,7 +247,7 @@ power-cuts: native-tree ## Cut the power of real nodes' disks (needs root).
 
 # make fuzz MINUTES=60 TARGET="frames peer"    fuzzes only these targets (tests/fuzz/targets.py); the default is all, for a minute
 # make fuzz COVERAGE=1                         shows which branches of the gRPC server the corpora reach, and fuzzes nothing
-fuzz: setup ## Fuzz the HTTP/2 server and the parsers.
+fuzz: setup ## Fuzz the HTTP/2 server, the parsers and the private formats.
 ifdef COVERAGE
 	$(BIN)/python -m coverage run --branch --include='raftcache/gateway/grpc/server/*,raftcache/net/http2/*' --data-file=.coverage.fuzz \
 		-m tests.fuzz replay $(TARGET)

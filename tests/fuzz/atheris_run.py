@@ -5,7 +5,16 @@ import sys
 import atheris
 
 with atheris.instrument_imports(
-    include=["raftcache.gateway.grpc.server", "raftcache.net.http2", "raftcache.gateway.redis.protocol.parser"]
+    include=[
+        "raftcache.gateway.grpc.server",
+        "raftcache.net.http2",
+        "raftcache.gateway.redis.protocol.parser",
+        "raftcache.formats",
+        "raftcache.dataclass_format",
+        "raftcache.statemachine.codec",
+        "raftcache.transport.codec",
+        "tests.fuzz.on_formats",
+    ]
 ):
     from tests.fuzz.targets import TARGETS
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.net.http2.frames import CONTINUATION, HEADERS, frame
+from tests.fuzz.on_formats import FORMAT_SEEDS, run_formats
 from tests.fuzz.on_frames import mutate_frames, run_frames
 from tests.fuzz.on_grpc import run_grpc
 from tests.fuzz.on_hpack import run_hpack, run_huffman
@@ -54,4 +55,5 @@ TARGETS: Final = {
     "peer": Target(run_peer, 402),
     "server": Target(run_server, 600),
     "resp": Target(run_resp, 200, RESP_SEEDS),
+    "formats": Target(run_formats, 400, FORMAT_SEEDS),
 }

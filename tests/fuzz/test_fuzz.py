@@ -1,5 +1,6 @@
 """Runs the fuzz targets without the fuzzer: the committed inputs pass, and each target finds its deliberate bugs."""
 
+import re
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -8,6 +9,7 @@ import pytest
 from h2.exceptions import H2Error
 from hpack import HPACKError
 
+from raftcache import formats
 from raftcache.gateway.grpc.server import http2_calls
 from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
 from raftcache.gateway.listener import ClientLimiter
@@ -17,7 +19,10 @@ from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.errors import HpackError
 from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import Http2Stream, StreamRefused
+from raftcache.raft.messages import SECTION
+from raftcache.transport.codec import encode_head
 from tests.fuzz import corpus
+from tests.fuzz.on_formats import CALLERS, FORMAT_SEEDS, FORMATS, ROOT, is_accepted
 from tests.fuzz.on_frames import mutate_frames, taken_apart
 from tests.fuzz.targets import TARGETS
 
@@ -45,6 +50,21 @@ def test_mutated_frames_stay_frames() -> None:
             data = b"\1\0\0"
     assert set(range(10)) <= kinds
     assert whole > 1_000
+
+
+def test_the_seeds_pass_every_format() -> None:
+    """Each format accepts a seed, so the fuzzer gets beyond its first check."""
+    reached = {seed[0] for seed in FORMAT_SEEDS if is_accepted(seed)}
+    assert [] == [form.value_type for number, (form, _, _) in enumerate(FORMATS) if number not in reached]
+    assert set(CALLERS) <= {form.what for form, _, _ in FORMATS}
+
+
+def test_no_decoder_bypasses_the_formats() -> None:
+    """A decoder of msgspec that is no `Format` would not be fuzzed."""
+    decoder = re.compile(r"(msgpack|json)\.(Decoder|decode)\b|from msgspec\.(msgpack|json) ")
+    found = {path.name for path in (ROOT / "raftcache").rglob("*.py") if decoder.search(path.read_text())}
+    # The pages of collections are untyped arrays, which backups hold.
+    assert {"formats.py", "nodes.py"} == found
 
 
 # --- Canaries ---------------------------------------------------------------------------------------------------------
@@ -177,6 +197,8 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     "a gRPC server that does not evict": ("server", ClientLimiter, "_evict", _nothing),
     "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
+    "errors of msgspec as they are": ("formats", formats, "_DECODE_ERRORS", ()),
+    "an encoder that drops the messages": ("formats", SECTION, "encode", lambda messages: encode_head(0)),
 }
 """The deliberate bugs by description. Each has the target that must find it, and the object, attribute and value to
 patch.
