@@ -523,13 +523,10 @@ class Raft:
         self._check_may_propose()
         size = len(data)
         # An empty proposal costs nothing, and one into an empty tail must pass however large, or it never could.
-        if (
-            size
-            and self._uncommitted_bytes
-            and self._uncommitted_bytes + size > self.config.settings.uncommitted_bytes_max
-        ):
+        bytes_max = self.config.settings.uncommitted_bytes_max
+        if size and self._uncommitted_bytes and self._uncommitted_bytes + size > bytes_max:
             raise Overloaded(
-                f"{self._uncommitted_bytes} uncommitted bytes; the limit is {self.config.settings.uncommitted_bytes_max}",
+                f"{self._uncommitted_bytes} uncommitted bytes; the limit is {bytes_max}",
                 metadata={"limit": "uncommitted_bytes_max"},
             )
         return self._append_own(EntryKind.COMMANDS, data)
@@ -971,11 +968,9 @@ class Raft:
         """Draws a new randomized election timeout."""
         # Raft §5.2: randomised, so that split votes are rare and resolved soon. It counts from the end of the vote
         # embargo: all timeouts that ran out earlier would start their campaigns together.
-        config = self.config
-        earliest = -(-config.vote_embargo_ns // config.settings.tick_ns)
-        self.randomized_timeout_ticks = self._random.randint(
-            earliest, earliest + config.settings.election_timeout_ticks - 1
-        )
+        settings = self.config.settings
+        earliest = -(-self.config.vote_embargo_ns // settings.tick_ns)
+        self.randomized_timeout_ticks = self._random.randint(earliest, earliest + settings.election_timeout_ticks - 1)
 
     def _become_follower(self, term: Term, leader: ReplicaId) -> None:
         """Makes this replica a follower of `leader` (0 if unknown) in `term`. It resets the timers, and drops pending

@@ -152,7 +152,7 @@ GUARDS = [
     Guard(
         "timeouts are drawn at random",
         "test_paper::test_election_timeouts_are_spread_over_the_whole_range",
-        (("self._random.randint(earliest, earliest + config.settings.election_timeout_ticks - 1)", "earliest"),),
+        (("self._random.randint(earliest, earliest + settings.election_timeout_ticks - 1)", "earliest"),),
         arguments={"role": RaftRole.FOLLOWER},
     ),
     Guard(

@@ -726,7 +726,7 @@ def promise_ignored(patch: Patches) -> None:
 
 @_bug("leases and promises last as long as each node's own election timeout", "release 0.2.0; TiKV #9728", "tests")
 def lease_by_own_timeout(patch: Patches) -> None:
-    patch.set(RaftConfig, "vote_embargo_ns", property(lambda self: self.settings.raft.election_timeout_ns))
+    patch.set(RaftConfig, "vote_embargo_ns", property(lambda self: self.settings.election_timeout_ns))
     patch.set(RaftConfig, "lease_ns", property(lambda self: self.vote_embargo_ns * 9 // 10))
 
 
