@@ -14,6 +14,7 @@ Rules of this file:
 from collections.abc import Callable
 
 from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.formats import newer_version_error
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget, response_full_error
 from raftcache.shard.rpc.messages import FORWARDED_REPLIES, FORWARDED_REQUESTS, ForwardedReply, ForwardedRequest
@@ -32,6 +33,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.telemetry.tracing import Span
 
+FORMAT = 2
 REPLY_BYTES_MAX = 4 << 20
 """The most bytes that are read for one payload of forwarded requests. Its first read is served even if it is larger."""
 WRITE_REPLY_BYTES_MAX = 64 << 20
@@ -63,7 +65,7 @@ def encode_requests(
                 spans[request].traceparent() if spans and request in spans else "",
             )
         )
-    return FORWARDED_REQUESTS.encode((shard, forwarded))
+    return FORWARDED_REQUESTS.encode((FORMAT, shard, forwarded))
 
 
 def decode_requests(
@@ -77,7 +79,8 @@ def decode_requests(
 
     Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
-    shard, forwarded = FORWARDED_REQUESTS.decode(memoryview(payload))
+    _check_version(payload)
+    _, shard, forwarded = FORWARDED_REQUESTS.decode(payload)
     budget = ResponseBudget(REPLY_BYTES_MAX, is_congested)
     requests = []
     for position, each in enumerate(forwarded):
@@ -122,7 +125,7 @@ def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> b
             size += len(again) - len(bodies[at])
             bodies[at] = again
     forwarded = [ForwardedReply(bodies[at], reply.index, reply.age_ms) for at, reply in enumerate(ordered)]
-    return FORWARDED_REPLIES.encode((shard, forwarded))
+    return FORWARDED_REPLIES.encode((FORMAT, shard, forwarded))
 
 
 def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
@@ -130,7 +133,8 @@ def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
 
     Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
-    shard, forwarded = FORWARDED_REPLIES.decode(memoryview(payload))
+    _check_version(payload)
+    _, shard, forwarded = FORWARDED_REPLIES.decode(payload)
     if len(forwarded) != len(requests):
         raise ValueError(f"{len(forwarded)} replies to {len(requests)} requests")
     return [
@@ -190,3 +194,9 @@ def _position(reply: Reply) -> int:
     """Returns the position that a reply's request had in its forwarded payload, by which the replies are sorted."""
     assert isinstance(reply.token, int), f"a forwarded request's token is its position, not {reply.token!r}"
     return reply.token
+
+
+def _check_version(payload: bytes) -> None:
+    """Raises `UnsupportedVersion` if a payload's format is newer. Its version follows the byte that begins the array."""
+    if len(payload) > 1 and payload[1] > FORMAT:
+        raise newer_version_error("a forwarded list", found=payload[1], known=FORMAT)

@@ -9,7 +9,7 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
-from raftcache.formats import U8, U32, U64, Format, Packed, Unsigned, Unsigned32, VersionedFormat
+from raftcache.formats import U8, U32, U64, Format, Packed, Unsigned, Unsigned32
 from raftcache.ids import Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term, UserId
 from raftcache.raft.messages import EntryKind
 from raftcache.shard.rpc.declaration import Rpc
@@ -45,12 +45,11 @@ class ForwardedReply(Packed, gc=False):
     age_ms: U64
 
 
-FORWARDED_REQUESTS: Final = VersionedFormat(
-    "a forwarded list of requests", tuple[Unsigned32[ShardId], list[ForwardedRequest]], version=2
+# Each has a version, a shard and a list. A `VersionedFormat` would copy their megabytes once more.
+FORWARDED_REQUESTS: Final = Format(
+    "a forwarded list of requests", tuple[U8, Unsigned32[ShardId], list[ForwardedRequest]]
 )
-FORWARDED_REPLIES: Final = VersionedFormat(
-    "a list of replies", tuple[Unsigned32[ShardId], list[ForwardedReply]], version=2
-)
+FORWARDED_REPLIES: Final = Format("a list of replies", tuple[U8, Unsigned32[ShardId], list[ForwardedReply]])
 
 FIND_LEADER: Final = Rpc(6, ShardId, NodeId | None, timeout_ms=1000)
 """Returns the node that leads a shard, or None if the receiver does not know. After an election timeout without a

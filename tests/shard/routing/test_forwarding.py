@@ -143,7 +143,7 @@ def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -
 def test_newer_formats_are_refused_as_such() -> None:
     """A payload of a newer format raises `UnsupportedVersion`, which advises an upgrade."""
     payload = bytearray(encode_requests(SHARD, [], 0))
-    payload[0] = 9
+    payload[1] = 9
     with pytest.raises(UnsupportedVersion, match="upgrade this node"):
         decode_requests(bytes(payload), 0)
 
