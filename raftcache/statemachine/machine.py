@@ -48,6 +48,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.slots import SlotRanges
 from raftcache.statemachine.operations import (
     CloseSession,
     Operation,
@@ -146,7 +147,7 @@ class StateMachine:
         records: Records,
         *,
         shard: ShardId,
-        ranges: tuple[tuple[Slot, Slot], ...],
+        ranges: SlotRanges,
         index: Index,
         term: Term,
         configuration: bytes,
@@ -196,7 +197,7 @@ class StateMachine:
         return self._executor.is_open
 
     @property
-    def ranges(self) -> tuple[tuple[Slot, Slot], ...]:
+    def ranges(self) -> SlotRanges:
         """The half-open ranges of slots that the shard has, or had until a split closed it."""
         return self.ownership.ranges
 

@@ -86,7 +86,7 @@ def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]
     """
     ownership, namespaces = parent.ownership, parent.namespaces
     totals = [namespaces.totals(share.namespace.number) for share in namespaces.allocation.shares]
-    ((lo, hi),) = ownership.ranges
+    ((lo, hi),) = [(Slot(lo), Slot(hi)) for lo, hi in ownership.ranges]
     clock_ms = max(now_ms, parent.clock_ms)
     return {
         ShardId(ownership.split + place): OpenShard(

@@ -94,7 +94,9 @@ def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     [node] = Cluster(directory, nodes=1, settings=settings).nodes
     found = Secured(node, directory, ports)
     commands = [f"init {node.peer_address} --shards 1 --admin ada --password-stdin"]
-    commands += [f"auth user add {name} --role admin --no-password --certificate {name}" for name in ("n1", "n2", "app")]
+    commands += [
+        f"auth user add {name} --role admin --no-password --certificate {name}" for name in ("n1", "n2", "app")
+    ]
     try:
         node.start()
         for command in commands:

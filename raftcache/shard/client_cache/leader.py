@@ -218,7 +218,7 @@ class CacheLeader:
                 due.append(self._extensions.pop(delegation))
         if due:
             self._is_confirming = True
-            slot, deadline_ns = self._machine.ranges[0][0], now_ns + self._duration_ms * MS
+            slot, deadline_ns = Slot(self._machine.ranges[0][0]), now_ns + self._duration_ms * MS
             read = Request(None, CheckUnchanged([]), slot, deadline_ns, self.replica.shard, local_only=True)
             read.replica = self.replica.replica_id
             self._context.pending.add(read, CallbackSink(partial(self._on_confirmed, due)))

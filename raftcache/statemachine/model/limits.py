@@ -20,13 +20,12 @@ from raftcache.config.settings import (
     setting_of,
 )
 from raftcache.errors import ConfigError, InvalidRequest, KeyTooLong, ValueTooLarge
-from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import (
     DEFAULT_NAMESPACE,
     FIRST_NAMED_NAMESPACE,
     SYSTEM_NAMESPACE,
 )
-from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 ASKED_KEY_BYTES_MAX = 1 << 20
 """The longest key that a read or a delete may name. Even a key that cannot exist has to be hashed to find its shard,
@@ -83,7 +82,7 @@ CEILINGS = LimitsSection(
 """The limits that the state machine checks during apply. Unlike settings, they are the same on every node."""
 
 
-def check_ranges(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
+def check_ranges(ranges: SlotRanges) -> None:
     """Raises `InvalidRequest` unless the slot ranges `[lo, hi)` are non-empty, ascending and disjoint."""
     before = 0
     for lo, hi in ranges:

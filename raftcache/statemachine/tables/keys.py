@@ -80,7 +80,7 @@ from raftcache.statemachine.model.lease_records import (
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import Failure, KeyEntry
-from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, slot_in, slots_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned, slot_in, slots_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
@@ -199,7 +199,7 @@ class KeyTable:
         self.copy_tracker: CopyTracker | None = None
         """What notes the changes of records while this node copies them for a split, or None."""
 
-    def set_owned_slots(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
+    def set_owned_slots(self, ranges: SlotRanges) -> None:
         """Sets the slots that the shard serves to exactly these `[lo, hi)` ranges."""
         owned = bytearray(SLOT_COUNT)
         for lo, hi in ranges:

@@ -46,7 +46,7 @@ USAGE_KEY = TABLE_META + b"inventory"
 NAMESPACES_KEY = TABLE_META + b"namespaces"
 
 _HashBytes = Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
-_SlotBound = Annotated[Slot, Meta(ge=0, le=SLOT_COUNT)]
+_SlotBound = Annotated[int, Meta(ge=0, le=SLOT_COUNT)]
 
 
 class MetaRecord:
@@ -161,7 +161,7 @@ class SlotOwnership(MetaRecord):
     """The id of the first child of the newest split of this shard that was aborted, or 0."""
     split: Unsigned32[ShardId] = ShardId(0)
     """For a closed shard, the id of its first child. The second child has the next id."""
-    split_at: _SlotBound = Slot(0)
+    split_at: Annotated[Slot, Meta(ge=0, le=SLOT_COUNT)] = Slot(0)
     """For a closed shard, the first slot of its second child."""
     cached_slots: bytes = b""
     """A bitmap of the slots whose keys clients may have in their caches, or no bytes if there are none."""
