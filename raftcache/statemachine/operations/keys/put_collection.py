@@ -13,8 +13,8 @@ from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyOperation
 from raftcache.statemachine.tables.write_set import WriteSet
 
-_FREED_PAGE_BYTES: Final = 9
-"""The most bytes that the number of a page takes when it is encoded."""
+_FREED_PAGE_BYTES: Final = 8
+"""The bytes that a freed page counts for. A number above 32 bits takes one more when it is encoded."""
 _SPLICED_PAGE_BYTES: Final = 15
 """The most bytes that a changed page takes beyond its splices when it is encoded."""
 
@@ -52,6 +52,8 @@ class PutCollection(KeyOperation):
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its key, root, splices and page numbers."""
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.root) + _FREED_PAGE_BYTES * len(self.freed)
+        if self.freed and max(self.freed) >> 32:
+            size += len(self.freed)
         for _, splices in self.spliced:
             size += _SPLICED_PAGE_BYTES + len(splices)
         return size
