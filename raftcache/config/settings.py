@@ -696,6 +696,22 @@ class RedisSection:
             "that times out may send a write twice.",
         ),
     )
+    database_kind: str = field(
+        default="pinned",
+        metadata=_choice(
+            "pinned",
+            "sharded",
+            description="The kind of each database that this node creates. A pinned one lies in one shard, and is as "
+            "atomic as a single Redis. A sharded one is spread over all shards, and is atomic within each slot.",
+        ),
+    )
+    strict_order: bool = field(
+        default=False,
+        metadata=_flag(
+            description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
+            "pipeline keeps its order in a pinned database, and within each slot of a sharded one."
+        ),
+    )
     strict_multi: bool = field(
         default=False,
         metadata=_flag(
@@ -714,10 +730,6 @@ class RedisSection:
         ),
     )
 
-    database_kind: str = field(default="pinned", metadata=_choice("pinned", "sharded"))
-    """The kind of each database that this node creates. A `pinned` one lies in one shard, and is as atomic as a single
-    Redis. A `sharded` one is spread over all shards, and is atomic within each slot.
-    """
     database_bytes_max: int = field(default=0, metadata=_size(0, 16 * TIB))
     """The size limit of each database that this node creates. Beyond it, keys are evicted by the policy s3fifo. 0 means
     no limit and no eviction. CONFIG SET maxmemory changes an existing database.
@@ -732,10 +744,6 @@ class RedisSection:
     """Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The time includes
     waiting for other nodes and for disks, so the default is ten times that of Redis. The console also lists the gRPC
     calls that take this long.
-    """
-    strict_order: bool = field(default=False, metadata=_flag())
-    """Runs the commands of a connection one after the other, at a round trip each. Otherwise a pipeline keeps its order
-    in a pinned database, and within each slot of a sharded one.
     """
     turn_us: int = field(default=5_000, metadata=_duration_us(0, 100_000))
     """The time budget of each part of the Redis server in one turn, which is half of the turn's."""
