@@ -75,7 +75,7 @@ def test_appends_to_a_large_value_take_many_short_turns() -> None:
     asked = [nodes.ask(node, Append(b"trail", b"x"), run=False) for _ in range(100)]
     assert max(turns(node)) < 1.5 * TURN_BYTES
     assert 1 == len({each.reply.index for each in asked})
-    lengths = [each.result.value for each in asked if isinstance(each.result, AppendResult)]
+    lengths = [each.result.length for each in asked if isinstance(each.result, AppendResult)]
     assert list(range(len(VALUE) + 1, len(VALUE) + 101)) == lengths
 
 
