@@ -63,7 +63,7 @@ def copy_seconds(files: list[Path], target: Path, bytes_per_second: int) -> floa
 
 
 def refill_seconds(cluster: Cluster) -> float:
-    """Replaces the last node as docs/operating/node-lost.md says, and returns the seconds until the new one has caught
+    """Replaces the last node as docs/operating/membership.md#a-node-is-lost says, and returns the seconds until the new one has caught
     up.
     """
     lost, admin = cluster.node_id(cluster.nodes[-1]), cluster.admin(cluster.nodes[0])

@@ -280,7 +280,7 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has seen the node since the copy was made, and "
         "its later votes and writes are missing here. It must not run under that node id. Start it again: it "
-        "quarantines its data and becomes a new node (see `raftcache help node-lost`). "
+        "quarantines its data and becomes a new node (see `raftcache help membership`). "
         f"If it is node {by} that was started on a copy, or if more than one "
         "node ends like this: delete nothing, stop that copy, and read `raftcache help data-directories`"
     )

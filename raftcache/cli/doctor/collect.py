@@ -104,7 +104,7 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
             "cluster",
             WARNING,
             "the loss of one node makes a shard unavailable",
-            "use three hosts or more, and a replica count of at least 3; see `raftcache help replica-count`",
+            "use three hosts or more, and a replica count of at least 3; see `raftcache help membership`",
         )
     else:
         yield CheckResult(

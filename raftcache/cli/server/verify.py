@@ -18,12 +18,12 @@ ADVICE = {
     "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
     "needs_peers": f"Check the disk, then start the node: it fetches what is lost here from the other replicas.\n{_LAST_RESORT}",
     "needs_replacing": "This node may have lost votes or acknowledged writes, and cannot come back as the same member.\n"
-    f"Start it while the others run: it quarantines these files and gets its data from the other nodes. If it refuses, replace it (see `raftcache help node-lost`).\n{_LAST_RESORT}",
+    f"Start it while the others run: it quarantines these files and gets its data from the other nodes. If it refuses, replace it (see `raftcache help membership`).\n{_LAST_RESORT}",
 }
 _NO_OTHER_REPLICA = (
     "No other node has a replica of {shards}, so a start cannot repair this. Check the disk, and stop all nodes.\n"
     "`raftcache debug recover DIR... --dry-run` says what can be saved from their data directories (see `raftcache help quorum-lost`).\n"
-    "Or restore a backup (see `raftcache help restore`)."
+    "Or restore a backup (see `raftcache help backup`)."
 )
 
 

@@ -71,7 +71,7 @@ def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple
     intact, damaged = read_copies(disk, path, document_type)
     if damaged and not intact:
         raise Corruption(
-            f"{path} is damaged, and has no intact mirror: this node must be replaced (see `raftcache help node-lost`)",
+            f"{path} is damaged, and has no intact mirror: this node must be replaced (see `raftcache help membership`)",
             metadata={"file": path},
         )
     return intact, damaged

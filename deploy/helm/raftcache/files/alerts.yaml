@@ -84,8 +84,8 @@ groups:
           severity: warning
         annotations:
           summary: "Prometheus cannot reach the node."
-          description: "`raftcache help node-lost` says what to do."
-          runbook_path: docs/operating/node-lost.html
+          description: "`raftcache help membership` says what to do."
+          runbook_path: docs/operating/membership.html#a-node-is-lost
       - alert: RaftcachePeerUnreachable
         expr: >-
           count without (peer) (raftcache_peer_connected == 0 and rate(raftcache_peer_send_failures_total[5m]) > 0)
@@ -94,8 +94,8 @@ groups:
           severity: warning
         annotations:
           summary: "The node cannot deliver its messages to another node."
-          description: "`raftcache help node-lost` says what to do."
-          runbook_path: docs/operating/node-lost.html
+          description: "`raftcache help membership` says what to do."
+          runbook_path: docs/operating/membership.html#a-node-is-lost
       - alert: RaftcacheUnderReplicated
         expr: >-
           max by (job) (raftcache_cluster_shards_under_replicated) > 0
@@ -104,8 +104,8 @@ groups:
           severity: warning
         annotations:
           summary: "Shards have fewer reachable, caught-up replicas than the cluster's replica count."
-          description: "`raftcache help replica-count` says what to do."
-          runbook_path: docs/operating/replica-count.html#shards-have-too-few-replicas
+          description: "`raftcache help membership` says what to do."
+          runbook_path: docs/operating/membership.html#shards-have-too-few-replicas
       - alert: RaftcacheDiskFillsUp
         expr: >-
           predict_linear(raftcache_node_disk_free_bytes[1h], 4 * 3600) < 0
@@ -188,7 +188,7 @@ groups:
         annotations:
           summary: "The last good backup is too old for its schedule."
           description: "`raftcache help backup` says what to do."
-          runbook_path: docs/operating/backup.html
+          runbook_path: docs/operating/backup.html#when-a-backup-is-overdue
       - alert: RaftcacheChangeStuck
         expr: >-
           max by (job) (raftcache_jobs_stalled) > 0
@@ -197,5 +197,5 @@ groups:
           severity: warning
         annotations:
           summary: "A change of the cluster makes no progress."
-          description: "`raftcache help stuck-change` says what to do."
-          runbook_path: docs/operating/stuck-change.html
+          description: "`raftcache help membership` says what to do."
+          runbook_path: docs/operating/membership.html#a-change-is-stuck
