@@ -202,7 +202,7 @@ redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_mod
 
 # make sim MINUTES=60                 runs fresh seeds for an hour; the default is a minute
 # make sim SEED=1234 [LANES=1]        replays one seed; FAULTS=3,17 and CALM=name=value,... narrow it as a failure prints them
-# make sim DAMAGE=minority            damages disks in every seed; also scattered and beyond (docs/proof/simulator.md)
+# make sim DAMAGE=minority            damages disks in every seed; also scattered and beyond (tests/simulation/README.md)
 # make sim PLANNER=1                  runs the balancer and operators' jobs in every seed
 # make sim SPLITS=1                   splits shards in every seed
 # make sim CACHES=1                   runs caching clients in every seed

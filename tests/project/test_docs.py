@@ -37,9 +37,9 @@ GENERATED = pages()
 CHECKED_NAMES = [
     TOP / "ARCHITECTURE.md",
     TOP / "README.md",
-    *sorted(path for path in (TOP / "docs").glob("**/*.md") if path.parent.name != "proof" and path not in GENERATED),
+    *sorted(path for path in (TOP / "docs").glob("**/*.md") if path not in GENERATED),
 ]
-"""The documents in which every name is looked up. Those of `docs/proof` name tests, or tell of earlier code."""
+"""The documents in which every name is looked up."""
 FOLDERS_OF_NAMES = ("raftcache/**", "tests/simulation/**", "tests/framework/fakes", "examples")
 """The folders whose definitions the documents may name."""
 ELSEWHERE = frozenset(
@@ -232,7 +232,7 @@ def _errors(root: type[RaftCacheError]) -> Iterator[type[RaftCacheError]]:
 
 def test_every_test_that_a_document_names_exists() -> None:
     """Whoever doubts a promise looks for its test."""
-    documents = [*TOP.glob("docs/**/*.md"), TOP / "jepsen-style" / "README.md"]
+    documents = [*TOP.glob("docs/**/*.md"), *TOP.glob("tests/**/README.md"), TOP / "jepsen-style" / "README.md"]
     named = {name for path in documents for span in spans(path) for name in re.findall(r"(?:^|::)(test_\w+)$", span)}
     assert len(named) > 100
     assert set() == named - defined_tests()

@@ -1,4 +1,4 @@
-"""`docs/proof/properties.md` is true: every test it names exists, and no property of the list below is left out.
+"""`tests/raft/README.md` is true: every test it names exists, and no property of the list below is left out.
 
 The names are those of etcd-io/raft's own tests, as the shortest shared vocabulary for the properties of a Raft core; the
 pitfalls are numbers of the project's list. Files are parsed, not imported: the check costs nothing and cannot be fooled by
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-DOCUMENT = ROOT / "docs" / "proof" / "properties.md"
+DOCUMENT = Path(__file__).with_name("README.md")
 
 SOURCES = {
     "The paper, section by section": """

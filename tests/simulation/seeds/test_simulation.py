@@ -98,7 +98,7 @@ def test_fresh_seeds_draw_targeted_plans_that_can_be_replayed() -> None:
         assert plan == draw_plan(plan.seed, budget=plan.budget or None, **options)
 
 
-# --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: docs/proof/simulator.md ---------
+# --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: tests/simulation/README.md ---------
 
 
 @pytest.mark.slow

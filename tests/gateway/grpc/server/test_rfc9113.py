@@ -1,6 +1,6 @@
 """The server follows RFC 9113 on which input ends a connection, which ends a stream, and which is ignored.
 
-`test_hostile` has more cases over sockets; docs/proof/http2.md maps each requirement to its test.
+`test_hostile` has more cases over sockets; tests/gateway/grpc/server/README.md maps each requirement to its test.
 """
 
 from dataclasses import dataclass, field
