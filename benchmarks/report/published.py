@@ -1,4 +1,4 @@
-"""The tables and the chart of `make bench`, and their places in the README and in `docs/proof/performance.md`.
+"""The tables and the chart of `make bench`, and their places in the documents.
 
 `make bench-publish` runs this module. It copies the latest results to `REFERENCE`, and writes the documents from
 it. A test fails while the documents differ from what `REFERENCE` gives.
@@ -53,7 +53,7 @@ LATEST = TOP / "benchmarks/results/latest.json"
 """The result file that `make bench` writes."""
 REFERENCE = TOP / "benchmarks/results/reference.json"
 """The committed result file, from which the documents follow."""
-PAGES = (TOP / "README.md", TOP / "docs/proof/performance.md")
+PAGES = (TOP / "README.md", TOP / "docs/proof/performance.md", TOP / "benchmarks/TARGETS.md")
 CHART = TOP / "docs/images/cost-by-size.svg"
 BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)
 """A generated part of a page: the opening marker with the name of one of `BLOCKS`, the content, and the closing marker."""

@@ -174,11 +174,13 @@ def test_a_cycle_ends_only_with_a_new_checkpoint_of_the_data_shard(tmp_path: Pat
 
 def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     """With a whole run, the pages show every workload's figures and the chart, and nothing is left as not measured."""
-    readme, performance = (published.filled(page, whole_run()) for page in published.PAGES)
-    assert {*published.BLOCKS, "chart"} == {each[1] for each in published.BLOCK.findall(readme + performance)}
-    assert published.NOTHING not in readme + performance
-    assert NOT_MEASURED not in performance
-    cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in (readme + performance).splitlines()]
+    readme, performance, targets = (published.filled(page, whole_run()) for page in published.PAGES)
+    text = readme + performance + targets
+    assert {*published.BLOCKS, "chart"} == {each[1] for each in published.BLOCK.findall(text)}
+    assert published.NOTHING not in text
+    assert NOT_MEASURED not in text
+    assert "target" not in performance
+    cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()]
     assert ["Redis SET, 50 clients, sharded", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
     assert ["GET, 1 client", "sharded", "1,000 (1,000 us)", "2,000 (500 us)", "", "**0.5** (0.5 to 0.5)", ""] in cells
     assert ["SET, 50 clients, over replicated Valkey", "0.35", "0.5", "at least 0.7", "**missed**"] in cells
