@@ -4,8 +4,8 @@
 - `run`: the program behind `make bench-details`.
 - `suite`: the parts that `run` runs.
 - `features`: programs that each measure one feature.
-- `operations`: programs that each measure a repair or an operator's task.
-- `cpu`: programs that measure and profile CPU time.
+- `operations`: programs that each measure an operation on a cluster.
+- `cpu`: programs that measure CPU time.
 - `load`: the load generators.
 - `measure`: starts the clusters, and measures what a load costs them.
 - `report`: tables, charts and targets.

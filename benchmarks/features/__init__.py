@@ -5,10 +5,7 @@
 - `capacity`: the costs from which a cluster is sized.
 - `client_cache`: how fast reads from a client's own memory are, and what writers pay.
 - `cores`: the gain from several node processes on each host.
-- `eviction`: the throughput of a full cache.
 - `hit_ratios`: the hit ratios of the eviction policies.
 - `key_memory`: the memory that a key takes, with and without a TTL and an eviction policy.
-- `expiry`: the cost of a million keys with a TTL.
 - `idle_shards`: the cost of many idle shards.
-- `watch`: the latency and the cost of watches.
 """
