@@ -120,6 +120,17 @@ def collection_targets_table(found: Results) -> str:
     return _table(("figure", "now", "target", "verdict"), rows)
 
 
+def recovery_table(found: Results) -> str:
+    """Returns the table of how long a failover and a restart take."""
+    rows = [
+        (target.what, number(target.of(result)))
+        for name, result in _valid(found, "kill-leader", "restart")
+        for target in TARGETS
+        if target.workload == name
+    ]
+    return _table(("figure", "measured"), rows)
+
+
 def _judged(target: Target, found: Results) -> tuple[str, str, str]:
     """Returns the cells of a target's measured figure, its limit and its verdict."""
     figure, verdict = target.judge(found)
@@ -332,6 +343,7 @@ def draw(found: Results, path: Path) -> Path | None:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     "size": size_table,
+    "recovery": recovery_table,
     "redis": redis_table,
     "grpc": grpc_table,
     "python": python_table,
@@ -358,7 +370,7 @@ def objections(found: Results) -> list[str]:
 def report(found: Results) -> str:
     """Returns all tables, the objections and the warnings of a run, for the terminal."""
     only_collections = found and not any(each.name in found for each in OVERVIEW)
-    left_out = ("headlines", "origin", "targets" if only_collections else "")
+    left_out = ("headlines", "origin", "recovery", "targets" if only_collections else "")
     tables = [table(found) for name, table in BLOCKS.items() if name not in left_out]
     shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
     notes = objections(found) + [
