@@ -74,7 +74,7 @@ _UNQUEUED: Final = _Unqueued()
 
 
 class _BlockedAttempt(SlotRequest):
-    """One attempt of a blocking command: the request that runs it once at the leader of its slot, without waiting."""
+    """The request that runs a blocking command once at the leader of its slot, without waiting."""
 
     def __init__(self, blocked: "_Blocked") -> None:
         call = blocked.call
@@ -98,20 +98,16 @@ class _BlockedAttempt(SlotRequest):
         return blocked.attempt is not self or self.client.connection.hung_up or isinstance(blocked.ending, Unavailable)
 
     def succeed(self, replies: list[bytes]) -> None:
-        """Passes the encoded reply, the only element of `replies`, to the blocking command unless that has ended."""
         if self._blocked.attempt is self:
             self._blocked.on_reply(replies[0], self._wait_hint)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Passes `error` to the blocking command unless that has ended."""
         if self._blocked.attempt is self:
             self._blocked.on_error(error)
 
 
 class _Blocked(BlockingCommand):
-    """One blocking command of a client, such as BLPOP, from its start to its reply. It runs as a series of attempts:
-    requests that each run the command once at the shard's leader, without waiting.
-    """
+    """One blocking command of a client, from its start to its reply."""
 
     def __init__(
         self, owner: "BlockedClients", client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply
@@ -150,14 +146,14 @@ class _Blocked(BlockingCommand):
         """The reply to give if the attempt in flight finds nothing, or None if the client will then wait again."""
 
     def try_once(self) -> None:
-        """Sends the command to the leader of its slot, which runs it once without waiting."""
+        """Sends an attempt."""
         self._stop_idling()
         attempt = _BlockedAttempt(self)
         self.attempt = attempt
         self._owner.dispatcher.send(attempt)
 
     def try_again(self) -> None:
-        """Sends the blocking command to the leader again, if the client still has the rights to run it."""
+        """Sends another attempt, if the client still has the rights for it."""
         self.check_rights()
         if self.client.blocking is not self:
             return
@@ -178,11 +174,10 @@ class _Blocked(BlockingCommand):
             pass
 
     def on_reply(self, reply: bytes, wait_hint: list[bytes] | None) -> None:
-        """Handles the leader's encoded `reply` to one run of the blocking command. Nil lets the client wait, unless the
-        command is due to end; any other reply goes to the client.
+        """Handles the reply to an attempt, which is nil if it found nothing.
 
-        `wait_hint`, if given, is the shard's revision at that run, followed by replacements for the command's last
-        arguments, such as the ids that XREAD's `$` stood for.
+        `wait_hint` is the shard's revision at that attempt, followed by replacements for the command's last arguments,
+        such as the ids that XREAD's `$` stood for.
         """
         attempt = self._take_attempt()
         if reply not in _NIL_REPLIES:
@@ -196,9 +191,7 @@ class _Blocked(BlockingCommand):
             self.sleep()
 
     def on_error(self, error: RaftCacheError) -> None:
-        """Handles the failure of the request that ran the blocking command at the leader. The client keeps waiting if a
-        retry is safe and may succeed.
-        """
+        """Handles a failed attempt. The client keeps waiting if a retry is safe and may succeed."""
         attempt = self._take_attempt()
         if isinstance(error, OutcomeUnknown):
             is_transient = not attempt.writes
@@ -212,9 +205,7 @@ class _Blocked(BlockingCommand):
             self._owner.back_off(self)
 
     def _take_attempt(self) -> _BlockedAttempt:
-        """Returns and forgets the command's request that was in flight to the leader, and stops counting it against
-        `WOKEN_ATTEMPTS_MAX`.
-        """
+        """Returns and forgets the attempt in flight, and stops counting it against `WOKEN_ATTEMPTS_MAX`."""
         attempt, feed = self.attempt, self.counted_in
         assert attempt is not None, "no attempt is in flight"
         self.attempt = self.counted_in = None
@@ -223,10 +214,7 @@ class _Blocked(BlockingCommand):
         return attempt
 
     def _keeps_waiting(self) -> bool:
-        """Decides what follows a run of the blocking command that has found nothing or failed. If the command has timed
-        out or was told to end, it replies and returns False. Otherwise it counts the client as blocked, and returns
-        True.
-        """
+        """Ends the command if it is due to end, or else counts the client as blocked. Returns whether it waits."""
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.ending is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
             self._finish(NULL_ARRAY if self.ending is None else self.ending)
@@ -287,10 +275,6 @@ class _Blocked(BlockingCommand):
             env.loop.call_later(left_ns / NS_PER_SECOND, partial(self.end, NULL_ARRAY))
 
     def end(self, reply: object) -> None:
-        """Ends the blocking command with `reply`, unless it has ended. If a request that may pop an element for it is
-        in flight to the shard's leader, that request is awaited first, and an element that it pops is the reply
-        instead.
-        """
         if self.client.blocking is not self:
             return
         if self.attempt is None or self.attempt.session is None:
@@ -311,9 +295,7 @@ class _Blocked(BlockingCommand):
         self.client.complete(self._pending, encode(reply, self.client.protocol))
 
     def _stop_idling(self) -> None:
-        """Subtracts the time for which the client has just waited for a wake-up from the latency recorded for the
-        command.
-        """
+        """Excludes the wait that has just ended from the command's latency."""
         if self._idle_since_ns:
             self._pending.begun_ns += self._owner.env.gateway.clock.monotonic_ns() - self._idle_since_ns
             self._idle_since_ns = 0
@@ -350,9 +332,7 @@ class BlockedClients:
         self._ticking = False
 
     def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
-        """Starts the validated blocking command `call`, which waits as `wait` says. Its reply goes to `pending`. No
-        other command of `client` may run until then.
-        """
+        """Starts the validated command `call`. No other command of `client` may run until `pending` has its reply."""
         blocked = _Blocked(self, client, call, wait, pending)
         client.blocking = blocked
         if client.connection.hung_up or client.connection.stopping:
@@ -368,9 +348,7 @@ class BlockedClients:
         blocked.try_once()
 
     def turn(self) -> None:
-        """Resends the commands of the blocked clients that were woken, and tells the shards' leaders which clients have
-        begun or ceased to wait. It is called once per event-loop iteration.
-        """
+        """Flushes the feeds, and sends the attempts of woken clients. It runs once per event-loop iteration."""
         if not self._feeds:
             return
         for feed in list(self._feeds.values()):
@@ -402,15 +380,13 @@ class BlockedClients:
                 del self._timeouts[tick]
 
     def feed_of(self, shard: ShardId) -> WaiterFeed:
-        """Returns the `WaiterFeed` that reports this node's blocked clients to the leader of `shard`, and creates it if
-        necessary.
-        """
+        """Returns the feed of `shard`, and creates it if necessary."""
         if shard not in self._feeds:
             self._feeds[shard] = WaiterFeed(self.env, shard)
         return self._feeds[shard]
 
     def back_off(self, blocked: _Blocked) -> None:
-        """Registers a blocking command that could not run for a wake-up again, after `RETRY_DELAY_SECONDS`."""
+        """Makes a command that could not run wait for a wake-up again, after `RETRY_DELAY_SECONDS`."""
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
         self._backing_off.append(blocked)
@@ -423,9 +399,7 @@ class BlockedClients:
         self.env.pacer.start(self._sleep_all(due, only_asleep=False))
 
     def _sleep_all(self, commands: list[_Blocked], *, only_asleep: bool) -> Steps:
-        """Registers each of `commands` that is still blocked for a wake-up with the shard that now stores its keys, and
-        yields after each. With `only_asleep`, it skips those that are not currently waiting for a wake-up.
-        """
+        """Calls `sleep` on each of `commands` that is between attempts. `only_asleep` skips the woken ones."""
         for blocked in commands:
             is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
             if blocked.is_waiting and blocked.attempt is None and (is_asleep or not only_asleep):
@@ -434,13 +408,10 @@ class BlockedClients:
         return None
 
     def _set_timer(self, blocked: _Blocked, now_ns: int) -> None:
-        """Schedules the timeout of a blocking command. It adds a millisecond, because event loops round timers to
-        milliseconds and could fire early.
-        """
+        """Schedules a command's timeout 1 ms late, because event loops round timers and could fire early."""
         self.env.loop.call_later((max(0, blocked.deadline_ns - now_ns) + NS_PER_MS) / NS_PER_SECOND, blocked.on_timeout)
 
     def _schedule_tick(self) -> None:
-        """Schedules the next call of `_tick`."""
         self._ticking = True
         self.env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
@@ -472,9 +443,7 @@ class BlockedClients:
 
 
 def _count_attempt(blocked: _Blocked, feed: WaiterFeed) -> None:
-    """Adds the request that the woken command `blocked` has in flight, if any, to `feed.attempts`. While that count is
-    at `WOKEN_ATTEMPTS_MAX`, further woken commands of the feed's shard wait for their turn.
-    """
+    """Counts the attempt that `blocked` has in flight, if any, against `WOKEN_ATTEMPTS_MAX`."""
     if blocked.attempt is not None:
         blocked.counted_in = feed
         feed.attempts += 1

@@ -63,16 +63,14 @@ class WaiterFeed:
         self._begin_series(env.gateway.clock.monotonic_ns())
 
     def add(self, waiter: KeyWaiter, since_ns: int) -> None:
-        """Asks the shard's leader to wake the blocked client `waiter` when one of its keys has something for it. The
-        client has waited since the monotonic time `since_ns`, and may have been added and woken before.
-        """
+        """Adds a waiter, new or woken before, that has waited since the monotonic time `since_ns`."""
         self._waiters[waiter.id] = (waiter, since_ns)
         self._asleep.add(waiter.id)
         self._changed[waiter.id] = command_memory(waiter.keys)
         self._env.schedule()
 
     def remove(self, waiter_id: int) -> None:
-        """Tells the shard's leader that the blocked client `waiter_id`, which must have been added, no longer waits."""
+        """Removes a waiter, which must have been added."""
         waiter = self._waiters.pop(waiter_id)[0]
         self._asleep.discard(waiter_id)
         if waiter_id in self._known:
@@ -86,8 +84,8 @@ class WaiterFeed:
         return waiter_id in self._asleep
 
     def flush(self) -> None:
-        """Sends the shard's leader an update that says which clients have begun or ceased to wait. If no update is in
-        flight, it sends one even without changes, because the leader can report wake-ups only in a response.
+        """Sends the leader the changes to the waiters. If no update is in flight, it sends even an empty one, because
+        the leader can report wake-ups only in a response.
         """
         # The first update finds out whether there is a leader, so that no waiters are sent in vain.
         if self._series and (not self._in_flight or (self._changed and self._in_flight == 1 and self._sequence > 1)):
@@ -107,8 +105,8 @@ class WaiterFeed:
                 self._env.schedule()
 
     def tick(self, now_ns: int) -> bool:
-        """Starts reporting this node's blocked clients anew if an update to the shard's leader has failed or the leader
-        has changed. Returns False if no client has waited for `SILENCE_NS`, so that this feed is to be discarded.
+        """Begins a new series of updates after a failure or a change of leader. Returns False if the feed is to be
+        discarded, because no client has waited for `SILENCE_NS`.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
@@ -124,26 +122,20 @@ class WaiterFeed:
         return True
 
     def _begin_series(self, now_ns: int) -> None:
-        """Restarts the numbered series of updates to the shard's leader. The next update makes the leader forget the
-        blocked clients that this node has reported before.
-        """
+        """Begins a new series of updates, which makes the leader forget this node's earlier waiters."""
         self._series = self._last_series = max(now_ns, self._last_series + 1)
         self._sequence, self._in_flight, self._leader, self._used_ns = 0, 0, None, self._used_ns or now_ns
         self._env.schedule()
 
     def _end_series(self) -> None:
-        """Stops sending updates to the shard's leader until a new series of them begins. That series reports all
-        blocked clients that are not woken, oldest first.
-        """
+        """Stops sending updates. The next series reports all waiters that are asleep, oldest first."""
         self._series = 0
         if self._known:
             self._known = set()
             self._changed = {each: command_memory(self._waiters[each][0].keys) for each in sorted(self._asleep)}
 
     def _take_changes(self, update: WaiterUpdate, now_ns: int) -> None:
-        """Moves the oldest unsent additions and removals of blocked clients into `update`, until it has
-        `UPDATE_WAITERS_MAX` clients or `UPDATE_BYTES` of keys.
-        """
+        """Moves the oldest unsent changes into `update`, up to `UPDATE_WAITERS_MAX` or `UPDATE_BYTES`."""
         size = 0
         for waiter_id in list(islice(self._changed, UPDATE_WAITERS_MAX)):
             size += self._changed.pop(waiter_id)
@@ -159,9 +151,7 @@ class WaiterFeed:
                 break
 
     def _on_response(self, series: int, response: list[int] | RaftCacheError) -> None:
-        """Handles the leader's response to an update: it queues the ids of the woken clients in `woken`, or after an
-        error ends the series of updates. The response is ignored unless `series` is the number of the current series.
-        """
+        """Queues the waiters that the leader has woken. An error ends the series of updates."""
         if series != self._series:
             return
         if isinstance(response, RaftCacheError):

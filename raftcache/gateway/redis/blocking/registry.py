@@ -36,9 +36,7 @@ Redis command reports, such as a commit that is applied after its deadline.
 
 
 class _NodeWaiters:
-    """The blocked clients of one node that wait for keys of one shard, with the state of that node's series
-    of updates.
-    """
+    """One node's waiters for the keys of one shard, and the state of its series of updates."""
 
     def __init__(self, series: int) -> None:
         self.series = series
@@ -57,9 +55,7 @@ class _NodeWaiters:
         """The time at which the waiter with `newest_id`, the highest id so far, began to wait."""
 
     def answer(self, now_ns: int) -> None:
-        """Responds to the node's latest update with the ids of its blocked clients that were woken, which may be none.
-        It does nothing if that update has its response already.
-        """
+        """Responds to the node's unanswered update, if any, with the ids of its woken waiters."""
         respond = self.respond
         if respond is not None:
             woken, self.woken, self.respond, self.active_ns = self.woken, [], None, now_ns
@@ -67,9 +63,7 @@ class _NodeWaiters:
 
 
 class _Registration:
-    """A leader's record of one client that is blocked in a command such as BLPOP. It is in the queue of each key for
-    which the client waits.
-    """
+    """A leader's record of one waiter. It is in the queue of each of the waiter's keys."""
 
     def __init__(self, node: _NodeWaiters, waiter: KeyWaiter, since_ns: int, arrival: int) -> None:
         self.node = node
@@ -83,13 +77,10 @@ class _Registration:
         self.queues: list[_KeyQueue] = []
         self.is_woken = False
         self.claimed: _KeyQueue | None = None
-        """The queue of the key that has woken this client, or None. The client is expected to take elements of that
-        key, so no other client is woken for them.
-        """
+        """The queue of the key that has woken this client, and on whose elements it has a claim, or None."""
 
 
 def _seniority(registration: _Registration) -> tuple[int, int]:
-    """Returns the value by which the blocked clients of a key are sorted, oldest first."""
     return registration.seniority
 
 
@@ -120,9 +111,7 @@ class _ShardWaiters:
         self._arrivals = 0
 
     def apply(self, node: _NodeWaiters, update: WaiterUpdate, now_ns: int) -> None:
-        """Removes and adds the blocked clients that `update` from `node` lists, and marks as woken those for which a
-        key has something.
-        """
+        """Removes and adds the waiters that `update` lists, and wakes those for which a key has something."""
         affected: dict[_KeyQueue, None] = {}
         for waiter_id in update.removed:
             self.remove(node, waiter_id, affected)
@@ -141,9 +130,7 @@ class _ShardWaiters:
             self.wake(queue)
 
     def _add(self, node: _NodeWaiters, waiter: KeyWaiter, now_ns: int) -> _Registration:
-        """Inserts the newly blocked client `waiter` of `node` into the queue of each of its keys, behind the clients
-        that have waited longer. Returns its registration.
-        """
+        """Inserts a new waiter into the queue of each of its keys, behind those that have waited longer."""
         since_ns: int = now_ns - waiter.waited_ns
         if waiter.id > node.newest_id:
             # Updates take different times to arrive, which must not reorder the waiters of one node.
@@ -161,9 +148,7 @@ class _ShardWaiters:
         return registration
 
     def remove(self, node: _NodeWaiters, waiter_id: int, affected: dict[_KeyQueue, None]) -> None:
-        """Removes the blocked client `waiter_id` of `node`, if it is known. If it was woken to take elements of a key,
-        that key's queue is added to `affected`, so that the caller can wake another client.
-        """
+        """Removes a waiter, if it is known. If it had a claim on a key, that key's queue is added to `affected`."""
         registration = node.waiters.pop(waiter_id, None)
         if registration is None:
             return
@@ -174,10 +159,7 @@ class _ShardWaiters:
                 del self.queues[queue.namespace, queue.key]
 
     def wake(self, queue: _KeyQueue) -> None:
-        """Reads the key of `queue`, and marks its longest-blocked clients as woken until they will take all its
-        elements. It also marks those that only read, as XREAD does, and have not seen the key's latest write.
-        `send_wake_ups` tells their nodes.
-        """
+        """Marks as woken the waiters for which the key of `queue` has something. `send_wake_ups` tells their nodes."""
         entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
         if entry is None or not entry.root:
             return
@@ -196,26 +178,20 @@ class _ShardWaiters:
             each.node.woken.append(each.id)
 
     def sweep(self) -> None:
-        """Checks the next `SWEPT_KEYS_MAX` keys on which clients are blocked, in round-robin order, and marks as woken
-        the clients for which they have something.
-        """
+        """Calls `wake` for the next `SWEPT_KEYS_MAX` keys, in round-robin order."""
         self._unswept = self._unswept or list(self.queues.values())
         for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
             self.wake(self._unswept.pop())
 
     def send_wake_ups(self, now_ns: int) -> None:
-        """Tells each node which of its clients that are blocked in a command such as BLPOP were woken, so that it runs
-        their commands again. A node with no request awaiting a response is told after its next one.
-        """
+        """Tells each node its woken waiters. A node without an unanswered update is told after its next one."""
         for node in self.nodes.values():
             if node.woken:
                 node.answer(now_ns)
 
 
 def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None]) -> None:
-    """Stops expecting that a woken client takes elements of the key that woke it, and adds that key's queue to
-    `affected`.
-    """
+    """Releases a waiter's claim on a key, if any, and adds that key's queue to `affected`."""
     queue = registration.claimed
     if queue is not None:
         queue.claimed_count -= registration.count
@@ -224,9 +200,7 @@ def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None])
 
 
 class WaiterRegistry:
-    """Knows the blocked Redis clients of all nodes that wait for keys of the shards which this node leads, and wakes
-    them in the order in which they began to wait.
-    """
+    """The waiters of all nodes for the keys of the shards that this node leads."""
 
     def __init__(self, env: RedisEnv) -> None:
         self._env = env
@@ -255,9 +229,7 @@ class WaiterRegistry:
         shard.send_wake_ups(now_ns)
 
     def on_written(self, shard_id: ShardId, namespace: int, keys: set[bytes]) -> None:
-        """Wakes the clients that wait for `keys`, which a commit of this node as the shard's leader has
-        just written.
-        """
+        """Wakes the waiters of `keys`, which this node has just written as the shard's leader."""
         shard = self._shards.get(shard_id)
         if shard is None:
             return
@@ -270,9 +242,7 @@ class WaiterRegistry:
         shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
 
     def _leading(self, shard_id: ShardId, now_ns: int) -> _ShardWaiters:
-        """Returns the clients that are blocked on keys of a shard, as registered in this node's current term as its
-        leader. Raises: `Unavailable` unless this node leads it.
-        """
+        """Returns a shard's waiters of the current term. Raises: `Unavailable` unless this node leads it."""
         shard = self._shards.get(shard_id)
         if shard is not None:
             try:
@@ -293,10 +263,7 @@ class WaiterRegistry:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Runs every `TICK_NS`. It checks some keys for missed writes, responds to the nodes that have woken clients or
-        have awaited a response for `HOLD_NS`, and forgets the blocked clients of silent nodes and of shards that this
-        node no longer leads.
-        """
+        """Sweeps some keys, sends the due responses, and drops the waiters of silent nodes and of ended terms."""
         self._ticking = False
         self._keep_ticking()
         now_ns = self._env.gateway.clock.monotonic_ns()
@@ -324,9 +291,7 @@ class WaiterRegistry:
                 self._end_series(shard, node_id)
 
     def _end_series(self, shard: _ShardWaiters, node_id: NodeId) -> None:
-        """Forgets the clients of one node that are blocked on keys of `shard`, if any. If that node awaits a response,
-        it gets an error, which makes it report them anew.
-        """
+        """Forgets a node's waiters. Its unanswered update gets an error, which makes it report them anew."""
         node = shard.nodes.pop(node_id, None)
         if node is not None:
             respond, node.respond, node.ended = node.respond, None, True
@@ -335,9 +300,7 @@ class WaiterRegistry:
             self._env.pacer.start(self._remove_all(shard, node))
 
     def _remove_all(self, shard: _ShardWaiters, node: _NodeWaiters) -> Steps:
-        """Removes all blocked clients of `node` from `shard`, and wakes other clients for the elements that these were
-        expected to take. It yields after each client and each key.
-        """
+        """Removes all waiters of `node`, and wakes others for the elements that they had claimed."""
         affected: dict[_KeyQueue, None] = {}
         for waiter_id in list(node.waiters):
             shard.remove(node, waiter_id, affected)
