@@ -93,9 +93,7 @@ def parse_timeout_ms(argument: bytes) -> int:
 
 
 def parse_decimal(value: bytes, error: str = "ERR value is not a valid float") -> Decimal:
-    """Parses a stored value or an argument of INCRBYFLOAT or HINCRBYFLOAT as a number. Raises: `CommandError` with the
-    text `error` if it is not a valid float.
-    """
+    """Parses an operand of INCRBYFLOAT or HINCRBYFLOAT. Raises: `CommandError` with the text `error`."""
     if not _FLOAT.fullmatch(value):
         raise CommandError(error)
     return Decimal(value.decode())
@@ -119,11 +117,7 @@ def _parse_cursor(argument: bytes) -> int:
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:
-    """Checks that a command has only one of a group of options that exclude each other, such as NX and XX, and returns
-    the option `word`. `before` is the group's option that was seen earlier, or empty.
-
-    Raises: `CommandError` if they differ.
-    """
+    """Returns the option `word`. Raises: `CommandError` if another option of its group was given `before`."""
     if before and before != word:
         raise CommandError(SYNTAX_ERROR)
     return word

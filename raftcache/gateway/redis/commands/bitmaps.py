@@ -62,9 +62,8 @@ def _write_bits(value: bytearray, offset: int, width: int, number: int) -> None:
 
 
 def _parse_offset(argument: bytes, unit_bits: int = 1) -> int:
-    """Parses an offset into a bitmap that counts units of `unit_bits` bits each, and returns it in bits.
-
-    Raises: `CommandError` if it is no integer, or the result is outside `[0, OFFSET_MAX]`.
+    """Parses an offset in units of `unit_bits`, and returns it in bits. Raises: `CommandError` unless that is an
+    integer in `[0, OFFSET_MAX]`.
     """
     offset = parse_integer(argument, _BAD_OFFSET) * unit_bits
     if not 0 <= offset <= OFFSET_MAX:
@@ -107,11 +106,8 @@ def _read_unit(options: ArgumentReader) -> int:
 
 
 def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
-    """Converts the inclusive range from `first` to `last` of a BITCOUNT or BITPOS to the bit offsets `[lo, hi)` in
-    `value`. The two positions count bytes if `unit_bits` is 8, and bits if it is 1; negative ones count from the end.
-
-    A position before the start counts as 0, and the range is cut off at the end of `value`. An empty range has
-    `lo == hi`.
+    """Converts an inclusive range in units of `unit_bits` to the bit offsets `[lo, hi)`, clamped to `value`. Negative
+    positions count from the end. An empty range has `lo == hi`.
     """
     size = 8 * len(value) // unit_bits
     first, last = (max(0, size + at) if at < 0 else at for at in (first, last))
@@ -259,9 +255,8 @@ def _written_bits(fields: list[_Field]) -> int:
 
 
 def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | None]:
-    """Runs `fields`, the GETs, SETs and INCRBYs of a BITFIELD, in order on the value of `key`. Returns the result of
-    each, which is None if an overflow has prevented its change. As in Redis, the value grows to hold every field that
-    is to be written, even then.
+    """Runs `fields` in order on the value of `key`, and returns their results. As in Redis, the value grows to hold
+    every field that is to be written, even if an overflow prevents the write.
     """
     size = (_written_bits(fields) + 7) // 8
     old = view.value(key, counted=not size) or b""

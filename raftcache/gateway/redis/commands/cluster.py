@@ -29,8 +29,7 @@ _Describe = Callable[[RedisClient, list[TopologyNode]], object]
 
 
 def redirect(client: RedisClient, call: CommandCall) -> None:
-    """Redirects a command as Redis Cluster would, for a client of the port that imitates one. It returns normally if
-    this node should serve the command.
+    """Redirects a command as Redis Cluster would, or returns if this node should serve it.
 
     Raises: `CommandError` with MOVED if another reachable node leads the key's shard, with CROSSSLOT if the keys are in
     several slots, or with CLUSTERDOWN if this node is cut off from the majority.
@@ -88,9 +87,7 @@ def _cluster_slots(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _cluster_shards(client: RedisClient, members: list[TopologyNode]) -> object:
-    """Builds the reply of CLUSTER SHARDS: for each master, its slot ranges and the descriptions of itself and its
-    replicas.
-    """
+    """Builds the reply of CLUSTER SHARDS: each master with its slot ranges and its replicas."""
     return [
         {
             b"slots": [slot for first, last in master.ranges() for slot in (first, last)],
@@ -147,9 +144,7 @@ def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _key_slot(client: RedisClient, key: bytes) -> object:
-    """Runs CLUSTER KEYSLOT, which returns the hash slot of a key. Raises: `InvalidRequest` for a key of more than 1
-    MiB.
-    """
+    """Runs CLUSTER KEYSLOT. Raises: `InvalidRequest` for a key of more than 1 MiB."""
     if len(key) > _HASHED_BYTES_MAX:
         raise refusal(f"ERR the key has more than {_HASHED_BYTES_MAX} bytes")
     return slot_of(key)
@@ -204,6 +199,4 @@ DISABLED: Final[list[RedisCommand[RedisClient]]] = [
     )
     for each in COMMANDS
 ]
-"""The cluster commands as the standalone port has them. They all fail, which tells clients that this is not a cluster
-port.
-"""
+"""The cluster commands of the standalone port. They all fail, which tells clients that it is no cluster port."""

@@ -63,15 +63,15 @@ class DatabaseChange:
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
-        """Starts or retries the change in the catalog, the Raft group that holds the cluster's metadata."""
+        """Starts or retries the change in the catalog."""
         try:
             self._catalog.update(self._apply, self._on_updated)
         except RaftCacheError as error:
             self._on_updated(error)
 
     def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns the changed list of namespaces, and notes the numbers whose shards must adopt it. It changes nothing once the
-        client has its reply.
+        """Returns the changed list of namespaces, and notes the numbers whose shards must adopt it. It changes nothing
+        once the client has its reply.
         """
         if self._replied:
             return listed
@@ -82,9 +82,7 @@ class DatabaseChange:
         return changed
 
     def _on_updated(self, error: RaftCacheError | None) -> None:
-        """Waits for the shards if the catalog has the change. It retries after a transient `error`, and replies with
-        any other.
-        """
+        """Waits for the shards once the catalog has the change, or retries after a transient `error`."""
         self._obstacle = "" if error is None else error.message
         if error is None:
             try:
@@ -126,9 +124,7 @@ def _select(client: RedisClient, index: bytes) -> object:
 
 
 def _note_queued_select(client: RedisClient, index: bytes) -> None:
-    """Notes the database of a valid SELECT inside MULTI, so that the commands behind it are checked against the user's
-    rights there when they are queued.
-    """
+    """Notes the database of a valid SELECT inside MULTI, so that later commands are checked for rights there."""
     if client.transaction.open:
         with suppress(CommandError):
             client.transaction.selected = namespace_of_database(_database_to_select(client, index))
@@ -149,9 +145,7 @@ def _database_to_select(client: RedisClient, index: bytes) -> int:
 
 
 def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) -> object:
-    """Runs FLUSHDB or FLUSHALL, which delete all keys of the selected database or of all databases. The reply waits
-    until no shard serves those keys, also with the option ASYNC.
-    """
+    """Runs FLUSHDB or FLUSHALL. Even with ASYNC, the reply waits until no shard serves the flushed keys."""
     options.accept_any((b"SYNC", b"ASYNC"))
     options.finish()
     names = DATABASE_NAMESPACES if all_databases else [client.namespace]
@@ -178,9 +172,7 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
 
 
 def _dbsize(client: RedisClient) -> object:
-    """Runs DBSIZE. Returns a deferred reply that adds up the shards' numbers of keys in the client's database. Only
-    the keys that the user may read count.
-    """
+    """Runs DBSIZE, which counts only the keys that the user may read."""
     return fan_out_whole(
         client, partial(_dbsize_rounds if readable_keys(client).everything else count_readable_keys, client)
     )
@@ -195,10 +187,7 @@ def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def count_keys(client: RedisClient, namespace: int) -> ShardOperations:
-    """Returns the operations that count the keys of `namespace` for DBSIZE or INFO, as `(shard, CountKeys)` pairs. They
-    cover its shards or, for a client in cluster mode, those of which this node is the master. `KeyCounts.add` sums up
-    the replies.
-    """
+    """Returns a `CountKeys` for each shard of `namespace` or, in cluster mode, for each whose master this node is."""
     return [(shard, CountKeys(namespace)) for shard in shards_served(client, namespace)]
 
 

@@ -34,20 +34,14 @@ _DENSE_BYTES: Final = _REGISTERS * 6 // 8
 _HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
 """The header of the dense encoding. Its last bit marks the count that Redis caches there as out of date."""
 _EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (_REGISTERS // 4), "little")
-"""The mask that selects the even-numbered registers of a HyperLogLog, whose 6-bit registers are packed into one
-integer.
-"""
+"""The mask of the even-numbered registers."""
 _GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (_REGISTERS // 4), "little")
-"""The mask of the bit just above each even-numbered register of a packed HyperLogLog. With these bits set, one
-subtraction compares all those registers at once.
-"""
+"""The bit just above each even-numbered register. With these bits set, one subtraction compares all those registers."""
 _LOW_SIX_BITS: Final = bytes(range(64)) * 4
 _RUNS: Final = [
     bytes(code + 1) if code < 0x80 else bytes([(code >> 2 & 31) + 1] * (code % 4 + 1)) for code in range(256)
 ]
-"""For each one-byte opcode of the sparse HyperLogLog encoding, the run of registers that it stands for, with one byte
-per register.
-"""
+"""For each one-byte opcode of the sparse encoding, its run of registers, with one byte per register."""
 _WORD: Final = (1 << 64) - 1
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
@@ -77,11 +71,10 @@ def _is_sparse(value: bytes) -> bool:
 
 
 def _decode_sparse(codes: bytes) -> int:
-    """Decodes `codes`, the body of a HyperLogLog in Redis' sparse encoding, into one integer with 6 bits per register.
-    Each code is a run of equal registers: `00xxxxxx` and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the value v +
-    1. The length of a run is x + 1.
+    """Decodes the body of a sparse HyperLogLog into packed registers.
 
-    Raises: `CommandError` if the runs do not cover exactly all registers.
+    Each code is a run of x + 1 equal registers: `00xxxxxx` and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the
+    value v + 1. Raises: `CommandError` if the runs do not cover exactly all registers.
     """
     ranks, remaining = bytearray(), iter(codes)
     for code in remaining:
@@ -102,9 +95,7 @@ def _decode_sparse(codes: bytes) -> int:
 
 
 def _raise_register(dense: bytearray, index: int, rank: int) -> None:
-    """Sets register `index` of a HyperLogLog to the value `rank`, unless it is already higher. `dense` is the
-    registers, packed in 6 bits each.
-    """
+    """Sets register `index` of `dense` to `rank`, unless it is already higher."""
     at, shift = divmod(6 * index, 8)
     pair = dense[at] | (dense[at + 1] << 8 if shift > 2 else 0)
     if (rise := rank - (pair >> shift & 63)) > 0:
@@ -115,11 +106,9 @@ def _raise_register(dense: bytearray, index: int, rank: int) -> None:
 
 
 def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
-    """Returns the union of the HyperLogLogs under `keys`: the highest value of each register, packed in 6 bits each,
-    without the header. Absent keys are empty. `counted` says whether the lookups count as hits or misses in INFO.
+    """Returns the packed registers of the union of `keys`. With `counted`, the lookups count as hits or misses.
 
-    Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` if those in Redis' sparse encoding exceed
-    `SPARSE_BYTES_MAX` together.
+    Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` beyond `SPARSE_BYTES_MAX`.
     """
     values = {key: value for key in keys if (value := view.value(key, counted=counted)) is not None}.values()
     sparse_bytes = sum([len(value) for value in values if _is_sparse(value)])
@@ -135,18 +124,14 @@ def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
 
 
 def _maxima(first: int, second: int) -> int:
-    """Returns the register-by-register maximum of two packed HyperLogLogs, in both of which only the even-numbered
-    registers (the mask `_EVEN`) are set.
-    """
+    """Returns the register-by-register maximum of two HyperLogLogs that are masked with `_EVEN`."""
     # A guard bit survives the subtraction exactly where the register of `first` is not lower.
     guards = ((first | _GUARDS) - second) & _GUARDS
     return second ^ (first ^ second) & (guards - (guards >> 6))
 
 
 def _estimate(dense: bytes) -> int:
-    """Returns the estimated number of distinct elements that were added to a HyperLogLog, by Ertl's estimator (2017).
-    `dense` is its 16,384 registers, packed in 6 bits each, without the header.
-    """
+    """Returns the estimated number of distinct elements for the packed registers `dense`."""
     registers = int.from_bytes(dense, "little")
     # Every three bytes hold four registers. Each shift moves one of the four to the start of those bytes.
     groups = [(registers >> shift).to_bytes(_DENSE_BYTES, "little")[::3] for shift in (0, 6, 12, 18)]
@@ -160,9 +145,7 @@ def _estimate(dense: bytes) -> int:
 
 
 def _sigma(share: float) -> float:
-    """Returns the function sigma of Ertl's HyperLogLog estimator, which corrects the estimate for registers that are
-    still 0. `share` is the fraction of such registers.
-    """
+    """Returns Ertl's sigma, the correction for the fraction `share` of registers that are still 0."""
     if share == 1:
         return math.inf
     total, before, weight = share, -1.0, 1.0
@@ -173,9 +156,7 @@ def _sigma(share: float) -> float:
 
 
 def _tau(share: float) -> float:
-    """Returns the function tau of Ertl's HyperLogLog estimator, which corrects the estimate for registers that have
-    reached their maximum. `share` is the fraction of registers that have not.
-    """
+    """Returns Ertl's tau, the correction for registers at their maximum. `share` is the fraction of the others."""
     if share in (0, 1):
         return 0.0
     total, before, weight = 1 - share, -1.0, 1.0
@@ -186,9 +167,7 @@ def _tau(share: float) -> float:
 
 
 def _pfadd(view: SlotView, key: bytes, elements: list[bytes]) -> object:
-    """Runs PFADD, which adds elements to a HyperLogLog.
-    Returns 1 if that has created or changed it, and otherwise 0.
-    """
+    """Runs PFADD. Returns 1 if it has created or changed the HyperLogLog, and otherwise 0."""
     old = _union(view, [key], counted=False)
     view.meter.count_scan(_SLOWDOWN * (sum(map(len, elements)) + 32 * len(elements)))
     dense = bytearray(old)

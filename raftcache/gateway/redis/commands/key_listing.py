@@ -37,13 +37,9 @@ SCAN_WINDOW_SLOTS: Final = 256
 other keys, and stops at a position that reveals nothing about them.
 """
 PASSED_KEYS_MAX: Final = 20_000
-"""The most keys that one KEYS, SCAN or DBSIZE in a script or transaction examines, which takes about 50 ms. Long keys
-and costly patterns count several times.
-"""
+"""The most keys that one command examines, in about 50 ms. Long keys and costly patterns count several times."""
 PASSED_BYTES_MAX: Final = 64 << 20
-"""The most bytes of records that one KEYS, SCAN or DBSIZE in a script or transaction reads. Each record is verified,
-which takes about a millisecond per MiB.
-"""
+"""The most bytes of records that one command reads. Verifying them takes about a millisecond per MiB."""
 
 _COUNTED_KEY_BYTES: Final = 256
 """A long key counts as one more key against `PASSED_KEYS_MAX` for every this many bytes of its length."""
@@ -171,10 +167,7 @@ class _Listing:
         return page
 
     def _pass(self, keys: int, work_bytes: int) -> None:
-        """Counts the work of matching `keys` keys against the pattern, and of reading `work_bytes` bytes of records.
-
-        Raises: `BatchTooLarge` beyond `PASSED_KEYS_MAX` or `PASSED_BYTES_MAX`.
-        """
+        """Counts keys matched and bytes read. Raises: `BatchTooLarge` past `PASSED_KEYS_MAX` or `PASSED_BYTES_MAX`."""
         self._passed_keys += keys * self._options.pattern.match_cost
         self._passed_bytes += work_bytes
         if self._passed_keys > PASSED_KEYS_MAX or self._passed_bytes > PASSED_BYTES_MAX:
@@ -182,7 +175,6 @@ class _Listing:
 
 
 def _too_many_keys() -> BatchTooLarge:
-    """Returns the error for a KEYS, SCAN or DBSIZE that would examine too many keys in a script or transaction."""
     return BatchTooLarge(
         f"in a script or transaction, one command may pass over at most {PASSED_KEYS_MAX} keys or {PASSED_BYTES_MAX} "
         "bytes: begin the pattern with a longer literal prefix, or SCAN with a small COUNT"

@@ -27,12 +27,12 @@ _ENCODINGS: Final[dict[ValueType, bytes]] = {
 
 
 def _delete(view: SlotView, keys: list[bytes]) -> object:
-    """Runs DEL or UNLINK on the slot's keys in `view`, and returns how many keys were deleted."""
+    """Runs DEL or UNLINK, and returns how many keys were deleted."""
     return sum([int(view.delete(key)) for key in keys])
 
 
 def _exists(view: SlotView, keys: list[bytes]) -> object:
-    """Runs EXISTS or TOUCH on the slot's keys in `view`, and returns how many of the named keys exist."""
+    """Runs EXISTS or TOUCH, and returns how many of the keys exist."""
     return len([key for key in keys if view.look_up(key) is not None])
 
 
@@ -48,9 +48,7 @@ def _type(view: SlotView, key: bytes) -> object:
 
 
 def _expire(view: SlotView, key: bytes, time: bytes, options: ArgumentReader, unit: TimeUnit) -> object:
-    """Runs EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT on `view`. Returns 1 if the expiry was set, and 0 if the key is
-    absent or an option prevents it.
-    """
+    """Runs EXPIRE or one of its variants. Returns 1, or 0 if the key is absent or an option prevents the change."""
     flags = _expire_flags(options)
     expiry = unit.expiry(parse_integer(time), view.now_ms, options.name, positive=False)
     item = view.get(key)
@@ -70,16 +68,12 @@ def _expire(view: SlotView, key: bytes, time: bytes, options: ArgumentReader, un
 
 
 def _has_condition(key: bytes, time: bytes, options: ArgumentReader, unit: TimeUnit) -> bool:
-    """Returns whether EXPIRE or a similar command has an option such as GT, so that its reply reveals something of the
-    key's TTL.
-    """
+    """Returns whether an EXPIRE has an option such as GT, with which its reply reveals something about the TTL."""
     return options.left() > 0
 
 
 def _expire_flags(options: ArgumentReader) -> set[bytes]:
-    """Parses the options NX, XX, GT and LT of EXPIRE. Raises: `CommandError` if one is unknown, or if they exclude each
-    other.
-    """
+    """Parses the options NX, XX, GT and LT. Raises: `CommandError` for unknown or conflicting options."""
     flags: set[bytes] = set()
     while flag := options.accept_any((b"NX", b"XX", b"GT", b"LT")):
         flags.add(flag)
@@ -93,9 +87,7 @@ def _expire_flags(options: ArgumentReader) -> set[bytes]:
 
 
 def _ttl(view: SlotView, key: bytes, unit: TimeUnit) -> object:
-    """Runs TTL, PTTL, EXPIRETIME or PEXPIRETIME on `view`. Returns -2 for an absent key, and -1 for a key without
-    TTL.
-    """
+    """Runs TTL, PTTL, EXPIRETIME or PEXPIRETIME. Returns -2 for an absent key, and -1 for a key without TTL."""
     item = view.look_up(key)
     if item is None:
         return -2
@@ -115,9 +107,7 @@ def _persist(view: SlotView, key: bytes) -> object:
 
 
 def _rename(view: SlotView, key: bytes, destination: bytes) -> object:
-    """Runs RENAME, which moves a key's value and TTL to another key of the same slot. Raises: `CommandError` if the key
-    is absent.
-    """
+    """Runs RENAME, which moves a key's value and TTL. Raises: `CommandError` if the key is absent."""
     item = view.get(key)
     if item is None:
         raise CommandError("ERR no such key")
@@ -131,9 +121,7 @@ def _rename(view: SlotView, key: bytes, destination: bytes) -> object:
 
 
 def _renamenx(view: SlotView, key: bytes, destination: bytes) -> object:
-    """Runs RENAMENX, which renames a key and returns 1, or returns 0 if the new name exists. Raises: `CommandError` if
-    the key is absent.
-    """
+    """Runs RENAMENX. Returns 1, or 0 if `destination` exists. Raises: `CommandError` if `key` is absent."""
     if view.get(key) is not None and view.get(destination) is not None:
         return 0
     _rename(view, key, destination)
@@ -150,9 +138,7 @@ def _check_copy(limits: LimitsSection, key: bytes, destination: bytes, options: 
 
 
 def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReader) -> Steps:
-    """Runs COPY, which copies a key's value and TTL to another key of the same slot. Returns 1, or 0 if the source is
-    absent or the destination exists without REPLACE.
-    """
+    """Runs COPY, which also copies the TTL. Returns 0 if `key` is absent or `destination` exists without REPLACE."""
     replaces = False
     while options.accept(b"REPLACE"):
         replaces = True
@@ -191,9 +177,7 @@ def _memory_usage(view: SlotView, key: bytes, options: ArgumentReader) -> object
 
 
 def _object_encoding(view: SlotView, key: bytes) -> object:
-    """Runs OBJECT ENCODING. Returns the name of Redis' general encoding for the key's type, or nil if the key is
-    absent.
-    """
+    """Runs OBJECT ENCODING. Returns Redis' general encoding for the key's type, or nil if the key is absent."""
     item = view.look_up(key)
     return None if item is None else _ENCODINGS[item.value_type]
 

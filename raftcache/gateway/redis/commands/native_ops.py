@@ -76,7 +76,6 @@ def _expire(key: bytes, time: bytes, options: ArgumentReader, unit: TimeUnit) ->
 
 
 def _as_write_result(result: Result) -> WriteResult:
-    """Returns `result` unchanged, after asserting that it is the result of a write, which narrows its type."""
     assert isinstance(result, WriteResult), f"a write returned {type(result).__name__}"
     return result
 
@@ -100,9 +99,7 @@ def _exists_reply(operation: KeyOperation, result: Result) -> object:
 
 
 def _set_reply(operation: KeyOperation, result: Result) -> object:
-    """Returns the reply of SET: the previous value with the option GET, and otherwise OK, or nil if its condition
-    failed.
-    """
+    """Returns the reply of SET: the previous value with GET, and otherwise OK, or nil if its condition failed."""
     if isinstance(operation, Put) and operation.return_previous:
         return _value_reply(operation, result)
     return "OK" if _as_write_result(result).succeeded else None
@@ -122,9 +119,7 @@ def _number_reply(operation: KeyOperation, result: Result) -> object:
 
 
 def _ttl_reply(result: Result, unit: int) -> int:
-    """Returns the reply of TTL or PTTL: the time left in units of `unit` milliseconds, -1 for a key without TTL, or -2
-    for an absent key.
-    """
+    """Returns the time left in units of `unit` milliseconds, -1 for a key without TTL, or -2 for an absent key."""
     entry = _entry_of(result)
     if entry is None:
         return -2

@@ -25,9 +25,7 @@ events may be longer by the length of the longest key.
 
 
 def _check_names(names: list[bytes], *, channels: bool = False) -> None:
-    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`. With `channels`, the name
-    of a keyspace event channel may be longer by the length of the longest key.
-    """
+    """Raises `InvalidRequest` for a name above `NAME_BYTES_MAX`. With `channels`, a keyspace channel may be longer."""
     for name in names:
         extra = KEY_BYTES_CEILING if channels and name.startswith(KEYSPACE_PREFIX) else 0
         if len(name) > NAME_BYTES_MAX + extra:
@@ -94,9 +92,7 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
 
 
 def _unsubscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
-    """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE, depending on `kind`. Without names, it ends all subscriptions of
-    that kind.
-    """
+    """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE. Without names, it ends all subscriptions of that `kind`."""
     _refuse_in_multi(client)
     _check_names(names, channels=kind == PLAIN)
     return client.env.pacer.deferred_reply(
@@ -115,9 +111,7 @@ def _remove_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) 
 
 
 def _confirmation(client: RedisClient, kind: bytes, verb: bytes, name: bytes | None) -> bytes:
-    """Encodes the message that confirms one subscription or its end, with the number of subscriptions that the client
-    now has.
-    """
+    """Encodes the confirmation of a subscription or its end, with the client's number of subscriptions."""
     counted = [SHARDED] if kind == SHARDED else [PLAIN, PATTERN]
     count = sum([len(client.subscriptions.get(each, {})) for each in counted])
     return encode_push([kind + verb, name, count], client.protocol)
@@ -150,9 +144,7 @@ def _publish(client: RedisClient, channel: bytes, message: bytes, kind: bytes) -
 
 
 def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
-    """Runs PUBLISH or SPUBLISH inside a script. The message is kept until the script has committed, so the reply is 0
-    receivers.
-    """
+    """Runs PUBLISH or SPUBLISH inside a script. The message waits for the commit, so the reply is 0 receivers."""
     view.publish(pack([kind, channel, message]))
     return 0
 
@@ -163,11 +155,8 @@ def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: 
 def _query_subscribers(
     client: RedisClient, kind: bytes, glob: bytes, names: list[bytes], reply: Callable[[dict[bytes, int]], object]
 ) -> object:
-    """Counts subscribers for a PUBSUB subcommand, and returns a deferred reply that `reply` builds from the counts by
-    name. `SubscriberQuery` explains the other arguments.
-
-    For a standalone client it counts on all nodes. In cluster mode it counts only on this node, because cluster clients
-    add the nodes up.
+    """Runs a `SubscriberQuery` on all nodes, and replies with what `reply` builds from the counts by name. In cluster
+    mode it asks only this node, because cluster clients add the nodes up.
     """
     env, permissions = client.env, client.access.permissions
     visible = permissions.subscribable.prefixes + permissions.publishable.prefixes
@@ -192,9 +181,7 @@ def _query_subscribers(
 
 
 def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[bytes, int]], object]) -> Steps:
-    """Adds up the nodes' subscriber counts by name, yielding after each page, and returns what `reply` builds from the
-    totals.
-    """
+    """Adds up the nodes' subscriber counts by name, and returns what `reply` builds from the totals."""
     totals: dict[bytes, int] = {}
     for response in responses:
         if response is None:
@@ -224,9 +211,7 @@ def _check_name(name: bytes, limits: LimitsSection) -> None:
 
 
 def _no_keys(*parameters: object) -> list[bytes]:
-    """Returns no keys for a pub/sub command. Cluster clients route a shard channel like a key, but in raftcache every
-    node serves every channel.
-    """
+    """Returns no keys. Cluster clients route a shard channel like a key, but here every node serves every channel."""
     return []
 
 

@@ -53,9 +53,7 @@ from raftcache.statemachine.operations import KeyEntry, ListKeys, ListKeysResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 SCAN_PAGES_MAX: Final = 32
-"""The maximum number of pages that one SCAN reads, whatever its COUNT. It then returns the keys that it has found, even
-if there are none.
-"""
+"""The most pages that one SCAN reads, whatever its COUNT, even if it has found no key."""
 
 
 class _FoundKeys:
@@ -78,14 +76,11 @@ class _FoundKeys:
         self._client.charge(size)
 
     def release(self) -> None:
-        """Stops counting the collected keys as the client's memory, because the SCAN or KEYS has finished."""
         self._client.charge(-self._size)
 
 
 def _namespace(client: RedisClient) -> int:
-    """Returns the number under which the shards store the keys of the client's selected Redis database. Raises:
-    `NamespaceNotFound` if this node does not know that database's namespace yet.
-    """
+    """Returns the number of the client's namespace. Raises: `NamespaceNotFound` if this node does not know it yet."""
     return client.env.gateway.routes.namespace(client.namespace)
 
 
@@ -95,9 +90,7 @@ def readable_keys(client: RedisClient) -> PrefixSet:
 
 
 def _readable_parts(client: RedisClient, prefix: bytes) -> list[tuple[ShardId, KeyRange]]:
-    """Returns, for each shard that the client's commands cover, each range of the keys that begin with `prefix` and that
-    its user may read.
-    """
+    """Returns the readable ranges of the keys that begin with `prefix`, for each shard that serves the client."""
     ranges = readable_keys(client).intersect(prefix, prefix_end(prefix))
     return [(shard, each) for shard in shards_served(client, _namespace(client)) for each in ranges]
 
@@ -110,12 +103,8 @@ def _read_in_key_order(
     *,
     count_only: bool = False,
 ) -> Rounds[bool]:
-    """Reads the keys of `parts`, each a shard and a key range, one part after the other and each in key order. It
-    passes pages of at most `page_keys` to `on_page`, and stops if that returns False. With `count_only` the pages hold
-    only the number of keys.
-
-    The generator yields the operations to run on shards, is sent their replies, and returns whether it has read all
-    pages.
+    """Passes the keys of each of `parts` to `on_page` in key order, at most `page_keys` at a time, until that returns
+    False. Returns whether it has read all pages.
     """
     namespace = _namespace(client)
     for shard, (lo, hi) in parts:
@@ -143,9 +132,7 @@ def count_readable_keys(client: RedisClient) -> FanoutRounds:
 
 
 def _keys_per_page(pattern: GlobPattern) -> int:
-    """Returns how many keys to read per page, so that matching a page against `pattern` fits into one event-loop
-    iteration.
-    """
+    """Returns how many keys can be matched against `pattern` in one event-loop iteration."""
     return max(1, PAGE_KEYS_MAX // pattern.match_cost)
 
 
@@ -155,9 +142,7 @@ def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
 
 
 def _scan(client: RedisClient, cursor: int, options: ArgumentReader) -> object:
-    """Runs SCAN: parses the options MATCH, COUNT and TYPE, and returns a deferred reply that reads the
-    next keys from the shards. Raises: `CommandError` for invalid arguments.
-    """
+    """Runs SCAN. Raises: `CommandError` for invalid options."""
     return fan_out(client, partial(_scan_from_cursor, client, parse_scan(cursor, options)))
 
 
@@ -188,9 +173,7 @@ def _selected(entries: list[KeyEntry], options: ScanOptions) -> list[bytes]:
 
 
 def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
-    """Reads about COUNT keys from the cursor on, one page per round, and returns the reply of SCAN: the next cursor and
-    the keys that `options` select.
-    """
+    """Reads about COUNT keys from the cursor on, one page per round, and returns the reply of SCAN."""
     pattern, count = options.pattern, options.count
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, options), _FoundKeys(client)
     try:
@@ -263,9 +246,7 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
 
 
 def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[int, int, ShardId]]:
-    """Returns the cursor ranges that a SCAN has still to read, as `(lo, hi, shard)` with `hi` excluded.
-    The next range to read is last.
-    """
+    """Returns the cursor ranges `[lo, hi)` that a SCAN has still to read, with their shards. The next one is last."""
     namespace, cursor = _namespace(client), options.cursor
     shards = set(shards_of_namespace(client.env.gateway, namespace))
     if is_pinned(namespace):
@@ -281,7 +262,7 @@ def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[i
 
 
 def _keys(client: RedisClient, glob: bytes) -> object:
-    """Runs KEYS. Returns a deferred reply that collects the keys which match the pattern from the shards."""
+    """Runs KEYS, which lists the keys that match a pattern."""
     return fan_out_whole(client, partial(_keys_rounds, client, GlobPattern(glob)))
 
 
@@ -291,9 +272,7 @@ def _key_prefix(pattern: GlobPattern) -> bytes:
 
 
 def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
-    """Reads the keys that begin with the pattern's prefix and that the user may read, one page per round, and returns
-    those that match `pattern`.
-    """
+    """Returns the readable keys that match `pattern`. It reads one page per round."""
     parts, found = _readable_parts(client, _key_prefix(pattern)), _FoundKeys(client)
 
     def add(page: ScanResult) -> bool:
@@ -308,7 +287,7 @@ def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
 
 
 def _random_key(client: RedisClient) -> object:
-    """Runs RANDOMKEY. Returns a deferred reply that draws a key of the client's database from the shards."""
+    """Runs RANDOMKEY."""
     rounds = _random_key_rounds if readable_keys(client).everything else _random_readable_key_rounds
     return fan_out(client, partial(rounds, client))
 
@@ -330,9 +309,7 @@ def _random_readable_key_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def _random_key_rounds(client: RedisClient) -> FanoutRounds:
-    """Draws a random key of the client's database in several rounds of requests, and returns it, or None if the
-    database is empty.
-    """
+    """Returns a random key of the client's database, or None if it is empty."""
     random = Random(client.env.gateway.clock.monotonic_ns())
     namespace = _namespace(client)
     key = yield from draw_key(shards_served(client, namespace), PickKey(random.getrandbits(64), namespace), random)
@@ -340,25 +317,21 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def _count_in_slot(client: RedisClient, slot: int) -> object:
-    """Runs CLUSTER COUNTKEYSINSLOT. Returns a deferred reply that counts the keys of one hash slot."""
+    """Runs CLUSTER COUNTKEYSINSLOT."""
     if not 0 <= slot < SLOT_COUNT:
         raise CommandError("ERR Invalid slot")
     return fan_out(client, partial(_slot_keys_rounds, client, slot, None))
 
 
 def _keys_in_slot(client: RedisClient, slot: int, keys_max: int) -> object:
-    """Runs CLUSTER GETKEYSINSLOT. Returns a deferred reply that lists up to the requested number of keys of one hash
-    slot.
-    """
+    """Runs CLUSTER GETKEYSINSLOT."""
     if not 0 <= slot < SLOT_COUNT or keys_max < 0:
         raise CommandError("ERR Invalid slot or number of keys")
     return fan_out(client, partial(_slot_keys_rounds, client, slot, keys_max))
 
 
 def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> FanoutRounds:
-    """Reads one slot page by page. Returns up to `keys_max` of its keys that the user may read or, if `keys_max` is
-    None, their number.
-    """
+    """Returns up to `keys_max` readable keys of `slot` or, if `keys_max` is None, their number."""
     namespace, found = _namespace(client), _FoundKeys(client)
     shard = client.env.gateway.routes.slot_owners()[pinned_slot(namespace) if is_pinned(namespace) else slot]
     lo, hi, count = slot << HASH_BITS, (slot + 1) << HASH_BITS, 0

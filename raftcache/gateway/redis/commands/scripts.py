@@ -83,17 +83,12 @@ _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b
 
 
 class _ScriptBridge:
-    """Connects one running Lua script with the data: it answers the script's requests, above all its `redis.call`s,
-    which it runs on an in-memory view of the slot's keys.
-    """
+    """Answers the requests of one running script, above all its `redis.call`s, which it runs on a `SlotView`."""
 
     def __init__(
         self, table: CommandTable, view: SlotView, source: bytes, rights: KeyRights | None, *, writes: bool
     ) -> None:
-        """Creates the object that runs the `redis.call`s of one run of the Lua script `source`, with the commands of
-        `table` on the keys in `view`. `rights` are those of the script's user, or None while access control is
-        off. `writes` says whether it may write.
-        """
+        """`rights` are those of the script's user, or None while access control is off."""
         self._table = table
         self._view = view
         self._source = source
@@ -104,9 +99,7 @@ class _ScriptBridge:
         """The generator of a long command that the script has called and that has paused, or None."""
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-        """Reports the end of the Lua script to `done`. It passes the script's `outcome`, unless raftcache refused one
-        of the script's calls where Redis would not: that error wins, even if the script caught it.
-        """
+        """Passes the script's `outcome` to `done`. A refusal takes its place, even if the script has caught it."""
         done(self._refusal or outcome)
 
     def respond(self, request: list[bytes]) -> list[bytes] | None:
@@ -149,9 +142,7 @@ class _ScriptBridge:
         return True
 
     def _call(self, arguments: list[bytes], protocol: int) -> object:
-        """Runs one `redis.call` of the script, and returns its reply or its `CommandError`. `protocol` is the RESP
-        version in which the script gets its replies. Of a long command it runs only the first step, as `_step` does.
-        """
+        """Runs one `redis.call`, or the first `_step` of a long one. Returns its reply or its `CommandError`."""
         self._view.protocol = protocol
         try:
             self._check(arguments)
@@ -161,9 +152,7 @@ class _ScriptBridge:
         return self._step(reply.steps) if isinstance(reply, SteppedReply) else reply
 
     def _step(self, steps: Steps) -> object:
-        """Runs one step of a long command. If that ends the command, it returns the reply or the `CommandError`.
-        Otherwise it keeps `steps` in `_steps`, and returns None.
-        """
+        """Runs one step of a long command. Returns its reply or `CommandError`, or sets `_steps` if it has paused."""
         self._steps = None
         try:
             next(steps)
@@ -199,9 +188,7 @@ class _ScriptBridge:
             self._check_rights(self._rights, command, arguments)
 
     def _check_rights(self, rights: KeyRights, command: RedisCommand[Any], arguments: list[bytes]) -> None:
-        """Raises `CommandError`, with Redis' error text followed by the user and the missing right, unless `rights`
-        allow the script to call `command` with these arguments.
-        """
+        """Raises `CommandError`, which names the user and the missing right, unless `rights` allow the call."""
         if command.needs is Needs.KEYS:
             what = "access at least one of the keys mentioned in the command arguments"
             forbidden = rights.forbidden_on_keys(command, arguments, command.keys(arguments))
@@ -225,9 +212,6 @@ class ScriptCommands:
     def __init__(
         self, gateway: Gateway, node: Node, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
     ) -> None:
-        """Sets up a node's Lua scripting commands with an empty script cache. Scripts run in `interpreter`, first
-        speculatively through `speculator`, and can call the commands in `table`.
-        """
         self._gateway = gateway
         self._interpreter = interpreter
         self._speculator = speculator
@@ -306,9 +290,7 @@ class ScriptCommands:
         raise Mispredicted
 
     def _rights_of(self, call: LeaderCall) -> KeyRights | None:
-        """Returns the rights of the user against which the commands of the scripts in `call` are checked, or None if
-        access control is off.
-        """
+        """Returns the decoded rights of the user of `call`, or None if access control is off."""
         if call.rights == UNCHECKED:
             return None
         rights = self._decoded_rights.get(call.rights)
@@ -323,17 +305,14 @@ class ScriptCommands:
     def _start_script(
         self, bridge: _ScriptBridge, call: LeaderCall, request: list[bytes], done: Callable[[object], None]
     ) -> None:
-        """Starts an ordinary run of a script of `call`, whose commands `bridge` runs. `request` is its first message to
-        the Lua process, and `done` gets its reply or error.
-        """
+        """Starts an ordinary run of a script. `request` is its first message to the Lua process."""
         self._interpreter.run(
             ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, partial(bridge.end, done), call.user)
         )
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
-        """Returns a deferred reply that gives a speculative run to the script that is next on `view`, whose source is
-        `code`, and to the scripts directly behind it in its batch. Returns None if that script should get an ordinary
-        run.
+        """Returns a deferred reply that speculatively runs the script `code` and those directly behind it in its batch,
+        or None if `code` should get an ordinary run.
         """
         if not self._speculator.accepts(view.call.user, code):
             return None
@@ -347,9 +326,7 @@ class ScriptCommands:
         return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None
 
     def _add_to_group(self, group: ScriptGroup, view: SlotView, arguments: list[bytes], protocol: int) -> bool:
-        """Adds a command to `group`, with the values that its keys have in `view`, if it is a script that is fit for a
-        speculative run. Returns whether it is. `protocol` is the RESP version of its client.
-        """
+        """Adds a command and the values of its keys to `group`. Returns False unless it can run speculatively."""
         if len(arguments) > 3 + SCRIPT_PARTS_MAX:
             return False
         size = 0
@@ -458,12 +435,12 @@ class ScriptCommands:
         return DeferredReply(start)
 
     def _exists(self, client: RedisClient, names: list[bytes]) -> object:
-        """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 whose script this node has cached for the user, and otherwise 0."""
+        """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 that this node has cached for the user, and otherwise 0."""
         user = _user_of(client)
         return [int(self._cache.get(user, keyword(name).lower()) is not None) for name in names]
 
     def _flush(self, client: RedisClient, options: ArgumentReader) -> object:
-        """Runs SCRIPT FLUSH, which removes the user's scripts from the caches of all nodes. The deferred reply is OK."""
+        """Runs SCRIPT FLUSH, which removes the user's scripts from the caches of all nodes."""
         options.accept_any((b"SYNC", b"ASYNC"))
         options.finish("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         return DeferredReply(lambda done: self._flushes.send(_user_of(client), lambda _: done("OK")))

@@ -44,7 +44,7 @@ _READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX"])
 
 
 def _get(view: SlotView, key: bytes) -> object:
-    """Runs GET on the slot's keys in `view`. Returns the key's value, or nil if it is absent."""
+    """Runs GET. Returns the key's value, or nil if it is absent."""
     return view.value(key, counted=True)
 
 
@@ -102,9 +102,7 @@ def _getex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
 
 
 def _mget(view: SlotView, keys: list[bytes]) -> object:
-    """Runs MGET on keys of one slot. Returns their values in order, with nil for each key that is absent or holds a
-    collection.
-    """
+    """Runs MGET on keys of one slot. A key that is absent or holds a collection gets nil."""
     items = [view.look_up(key) for key in keys]
     return [None if item is None or item.collection is not None else item.value for item in items]
 
@@ -115,9 +113,7 @@ def _join_values(replies: list[bytes]) -> bytes:
 
 
 def _mset(view: SlotView, pairs: list[bytes]) -> object:
-    """Runs MSET on keys of one slot, which sets each key to its value and replaces its TTL by the default. Returns
-    OK.
-    """
+    """Runs MSET on keys of one slot. Each key gets the default TTL."""
     for at in range(0, len(pairs), 2):
         view.put(pairs[at], pairs[at + 1], DEFAULT_EXPIRY)
     return "OK"
@@ -132,7 +128,7 @@ def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
 
 
 def _incr(view: SlotView, key: bytes, delta: int) -> object:
-    """Runs INCR, DECR, INCRBY or DECRBY on `view`, and returns the new number."""
+    """Runs INCR, DECR, INCRBY or DECRBY, and returns the new number."""
     value = view.value(key)
     number = delta + (0 if value is None else parse_integer(value))
     if not INTEGER_MIN <= number <= INTEGER_MAX:
@@ -150,9 +146,7 @@ def _parse_decrement(argument: bytes) -> int:
 
 
 def _incrbyfloat(view: SlotView, key: bytes, delta: bytes) -> object:
-    """Runs INCRBYFLOAT in decimal arithmetic, and returns the new value as text. Raises: `CommandError` if the value or
-    the increment is not a finite number.
-    """
+    """Runs INCRBYFLOAT, and returns the sum as text. Raises: `CommandError` unless both numbers are finite."""
     value = view.value(key)
     total = add_decimals(parse_decimal(b"0" if value is None else value), parse_decimal(delta))
     view.put(key, total)
@@ -172,9 +166,7 @@ def _strlen(view: SlotView, key: bytes) -> object:
 
 
 def _getrange(view: SlotView, key: bytes, first: int, last: int) -> object:
-    """Runs GETRANGE or SUBSTR. Returns the bytes of the value between two inclusive offsets, of which negative ones
-    count from the end.
-    """
+    """Runs GETRANGE or SUBSTR. The offsets are inclusive, and negative ones count from the end."""
     value = view.value(key, counted=True) or b""
     if last < first < 0:
         return b""
@@ -184,9 +176,7 @@ def _getrange(view: SlotView, key: bytes, first: int, last: int) -> object:
 
 
 def _setrange(view: SlotView, key: bytes, offset: int, part: bytes) -> object:
-    """Runs SETRANGE, which overwrites a value from an offset on and pads it with zero bytes if necessary. Returns the
-    new length.
-    """
+    """Runs SETRANGE, which pads the value with zero bytes if necessary. Returns the new length."""
     if offset < 0:
         raise CommandError("ERR offset is out of range")
     value = view.value(key) or b""

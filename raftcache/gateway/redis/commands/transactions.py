@@ -58,10 +58,7 @@ _RIGHTS_CHANGED: Final = (
 
 
 def watch_calls(keys: list[bytes], *, pinned: bool) -> list[CommandCall]:
-    """Returns one internal WATCH command per key. Run at the slot's leader, each returns its key's version tag, a value
-    that changes with every write, by which EXEC detects that a watched key has changed. `pinned` is the kind of the
-    keys' database.
-    """
+    """Returns one internal WATCH per key, which fetches the key's version tag from the slot's leader."""
     return [CommandCall(_WATCH, [b"WATCH", key], [key], pinned) for key in keys]
 
 
@@ -97,9 +94,7 @@ class _RunningExec:
         self._client.env.pacer.start(self._proceed())
 
     def _proceed(self) -> Steps:
-        """Continues a running EXEC: starts its next command that runs on this node, or sends its next group of commands
-        on keys to their slots, or builds the reply if nothing is left. It yields between steps.
-        """
+        """Starts the next local command or the next phase, or builds the reply if nothing is left."""
         while self._local_commands or self._watched or self._next < len(self._calls):
             if self._local_commands:
                 position = self._local_commands.popleft()
@@ -120,10 +115,7 @@ class _RunningExec:
         return None
 
     def _next_phase(self, positions: list[int]) -> Steps:
-        """Selects the queued commands that EXEC runs next: all up to and including the next one, such as SELECT, that
-        must run before those behind it.
-
-        The indexes of commands on keys are appended to `positions`, and those of all other commands to
+        """Selects the commands of the next phase. The indexes of those on keys go to `positions`, and the others to
         `_local_commands`. A command that the user may no longer run gets its error instead.
         """
         while self._next < len(self._calls):
@@ -140,9 +132,7 @@ class _RunningExec:
         return None
 
     def _maybe_refuse(self, position: int) -> bool:
-        """Stores an error as the reply of the queued command at `position` if the client's user may not run it in the
-        database that is selected now. Returns whether it did.
-        """
+        """Stores an error for the command at `position` if the user may not run it now. Returns whether it did."""
         client = self._client
         try:
             client.access.require_again(self._calls[position], client.namespace)
@@ -155,9 +145,7 @@ class _RunningExec:
         return False
 
     def _on_keys_done(self, positions: list[int], multi_slot: MultiSlotRequest) -> None:
-        """Handles the slots' replies to the transaction's commands at `positions`. It ends EXEC if a watched key has
-        changed or an atomic transaction has failed, and otherwise stores the replies and continues.
-        """
+        """Handles a phase's replies. EXEC ends if a watched key has changed or an atomic transaction has failed."""
         versions, replies = list(self._watched.values()), multi_slot.replies
         self._watched = {}
         if multi_slot.failure is not None and self._atomic:
@@ -168,9 +156,7 @@ class _RunningExec:
             self._client.env.pacer.start(self._store_replies(positions, replies[len(versions) :]))
 
     def _store_replies(self, positions: list[int], replies: list[bytes]) -> Steps:
-        """Stores the replies of the queued commands at `positions`, yielding after each, and then continues the
-        transaction.
-        """
+        """Stores the replies of the commands at `positions`, and then continues the transaction."""
         for position, reply in zip(positions, replies, strict=True):
             self._store_reply(position, reply)
             yield
@@ -195,16 +181,14 @@ class _RunningExec:
             self._client.charge(len(reply))
 
     def _finish(self, reply: object) -> None:
-        """Sends `reply` as the reply of EXEC, and frees the transaction's queued commands and the memory counted for
-        it.
-        """
+        """Sends the reply of EXEC, and frees the transaction's memory."""
         self._client.charge(-self._held_bytes)
         self._done(reply)
         _free_commands(self._client, self._calls)
 
 
 def _free_commands(client: RedisClient, queued: list[CommandCall]) -> None:
-    """Frees the commands of a transaction that is over. Those of a long one are freed over several turns of the event loop."""
+    """Frees the commands of a finished transaction, over several event-loop iterations if it is long."""
     if len(queued) > AT_ONCE_MAX:
         client.env.pacer.start(clear_in_steps(queued))
 
@@ -218,9 +202,7 @@ def _multi(client: RedisClient) -> object:
 
 
 def _exec(client: RedisClient) -> object:
-    """Runs EXEC: takes the client's queued transaction, and returns the deferred reply that runs it, or nil after a
-    WATCH that failed temporarily. Raises: `CommandError` without MULTI, or if the transaction is discarded.
-    """
+    """Runs EXEC. Raises: `CommandError` without MULTI, or if the transaction is discarded."""
     transaction = client.transaction
     if not transaction.open:
         raise CommandError("ERR EXEC without MULTI")
@@ -235,8 +217,7 @@ def _exec(client: RedisClient) -> object:
 
 
 def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
-    """Decides whether EXEC may run the queued transaction. Returns the deferred reply that runs it, or nil after a
-    WATCH that failed temporarily, so that the client retries.
+    """Returns the deferred reply that runs `transaction`, or nil after a WATCH that failed temporarily.
 
     Raises: `CommandError` if the transaction is discarded, for example because a queued command was rejected, or it
     must be atomic and spans several slots.
@@ -280,9 +261,7 @@ def _unwatch(client: RedisClient) -> object:
 
 
 def _watch(client: RedisClient, keys: list[bytes]) -> object:
-    """Runs WATCH on the client's node: fetches each key's version tag (a value that changes with every write) from the
-    slot's leader, and notes it in the client's transaction for EXEC to compare.
-    """
+    """Runs WATCH on the client's node, which fetches the keys' version tags and notes them for EXEC."""
     transaction = client.transaction
     if transaction.open:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
@@ -311,9 +290,7 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
 
 
 def _key_version(view: SlotView, keys: list[bytes]) -> object:
-    """Runs WATCH of one key at the leader. Returns the key's version tag, a value that changes with every write. For an
-    absent key it returns the shard's revision instead, so that EXEC can check whether the key was created since.
-    """
+    """Runs WATCH of one key at the leader. Returns the key's version tag, which changes with every write."""
     return view.watch_version(keys[0])
 
 

@@ -9,9 +9,7 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 ELEMENTS_PER_STEP: Final = 8
-"""How many elements a long command adds, finds or removes between two points at which it may pause. Each may read a
-page.
-"""
+"""How many elements a long command handles between two pauses. Each may read a page."""
 
 
 def rank_range(start: int, stop: int, length: int) -> tuple[int, int]:
@@ -24,8 +22,7 @@ def rank_range(start: int, stop: int, length: int) -> tuple[int, int]:
 
 
 def parse_timeout_seconds(argument: bytes) -> int:
-    """Parses the timeout of a command such as BLPOP, which is in seconds and may have a fraction, and returns it in
-    milliseconds, rounded up. 0 means no timeout.
+    """Parses a timeout in fractional seconds, and returns it in milliseconds, rounded up. 0 means no timeout.
 
     Raises: `CommandError` if it is not a number, is negative or is too large.
     """

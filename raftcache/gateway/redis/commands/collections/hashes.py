@@ -81,9 +81,7 @@ def _hsetnx(view: SlotView, key: bytes, field: bytes, value: bytes) -> object:
 
 
 def _hdel(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
-    """Runs HDEL, which removes fields, and the key with the last one.
-    Returns the number of fields that it has removed.
-    """
+    """Runs HDEL. Returns the number of fields that it has removed."""
     return remove_named(view, key, names, _hash_to_write(view, key), b"hdel")
 
 
@@ -159,9 +157,7 @@ def _hkeys_or_hvals(view: SlotView, key: bytes, of_values: bool) -> Steps:
 
 
 def _hrandfield(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
-    """Runs HRANDFIELD. Without a count it returns one random field, or nil. With one it returns an array of fields,
-    each followed by its value if WITHVALUES is given. A negative count allows a field to repeat.
-    """
+    """Runs HRANDFIELD, which returns random fields. A negative count allows a field to repeat."""
     if not options.left():
         fields = _hash_to_read(view, key)
         return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None

@@ -83,9 +83,7 @@ def _push_many(view: SlotView, key: bytes, added: list[bytes], elements: Element
 
 
 def _pop(view: SlotView, key: bytes, count: int | None, left: bool) -> object:
-    """Runs LPOP or RPOP. Without a count it removes and returns the element at one end, and with one an array of up to
-    so many. It returns nil if the key is absent.
-    """
+    """Runs LPOP or RPOP. Returns one element, an array if `count` is given, or nil if the key is absent."""
     elements = _list_to_write(view, key)
     if count is None:
         return _pop_one(view, key, elements, left=left) if elements.length() else None
@@ -112,9 +110,7 @@ def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, 
 
 
 def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Steps:
-    """Runs one attempt of BLPOP or BRPOP, which pop from the first of their lists that exists. Returns that key and the
-    element, or nil.
-    """
+    """Runs one attempt of BLPOP or BRPOP. Returns the first key that exists with its popped element, or nil."""
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             return [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
@@ -124,9 +120,7 @@ def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Ste
 
 
 def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
-    """Runs LMPOP, which pops up to COUNT elements from the first of its lists that exists.
-    Returns that key and an array of the elements, or nil.
-    """
+    """Runs LMPOP. Returns the first key that exists with up to `count` popped elements, or nil."""
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
@@ -145,9 +139,7 @@ def _blmpop(view: SlotView, timeout: bytes, keys: list[bytes], left: bool, count
 def _move(
     view: SlotView, key: bytes, destination: bytes, from_left: bool, to_left: bool, timeout_ms: int = 0
 ) -> object:
-    """Runs LMOVE or RPOPLPUSH, or one attempt of BLMOVE or BRPOPLPUSH. They move an element from one end of a list to
-    one end of another or the same. Returns the element, or nil if the source is absent.
-    """
+    """Runs LMOVE, RPOPLPUSH or one attempt of their blocking forms. Returns the moved element, or nil."""
     source = _list_to_write(view, key)
     if not source.length():
         return None
@@ -165,9 +157,7 @@ def _llen(view: SlotView, key: bytes) -> object:
 
 
 def _position_of(index: bytes, length: int) -> int:
-    """Returns the position that the argument `index` names among `length` elements, or -1 if it names none. A negative
-    index counts from the end. Raises: `CommandError` if it is no integer.
-    """
+    """Returns the position for `index`, which may be negative, or -1 if it is out of range. Raises: `CommandError`."""
     number = parse_integer(index)
     return number % length if -length <= number < length else -1
 
@@ -260,9 +250,7 @@ def _lrem(view: SlotView, key: bytes, count: int, element: bytes) -> Steps:
 
 
 def _linsert(view: SlotView, key: bytes, after: bool, pivot: bytes, element: bytes) -> Steps:
-    """Runs LINSERT, which inserts an element before or after the first one equal to a pivot. Returns the new length, -1
-    if there is no such pivot, or 0 if the key is absent.
-    """
+    """Runs LINSERT. Returns the new length, -1 if no element equals `pivot`, or 0 if the key is absent."""
     elements, position = _list_to_write(view, key), int(after)
     for chunk in elements.chunks(0, elements.length()):
         if pivot in chunk:

@@ -39,9 +39,7 @@ class ReplyBuilder:
         self.count += len(elements)
 
     def add_pairs(self, firsts: list[Any], seconds: list[Any]) -> None:
-        """Appends each element of `firsts` with the one at the same position of `seconds`, such as members with their
-        scores. In an array of RESP3 each pair is an array of its own, and otherwise the two simply follow each other.
-        """
+        """Appends pairs, such as members with their scores. Only in a RESP3 array is each pair an array of its own."""
         if self._view.protocol == 3 and self._kind == ARRAY:
             self.add([[first, seconds[at]] for at, first in enumerate(firsts)])
         else:

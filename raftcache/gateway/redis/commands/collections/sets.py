@@ -57,9 +57,7 @@ class _MeteredMemory(BlockMemory):
         self.held_bytes = 0
 
     def block_bytes_max(self) -> int:
-        """Returns how many bytes of members an operation on sets should hold at a time: half of the memory that the
-        commands may still use. The other half is for their reply.
-        """
+        """Returns half of the memory that the commands may still use. The other half is for their reply."""
         return self._meter.read_bytes_left() // 2
 
     def hold(self, size: int) -> None:
@@ -89,9 +87,7 @@ def _members_in(chunks: Iterator[Chunk]) -> Iterator[list[bytes]]:
 
 
 def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET) -> Steps:
-    """Returns a reply with the members in all `parts`. `kind` is its RESP type, such as `SET`. As in Redis, a small set
-    of integers is returned sorted.
-    """
+    """Returns a reply of the RESP type `kind` with the members in `parts`. A small set of integers is sorted."""
     reply = ReplyBuilder(view, kind)
     integers: list[bytes] = []
     for members in parts:
@@ -122,9 +118,7 @@ def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> Steps:
 
 
 def _srem(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
-    """Runs SREM, which removes members, and the key with the last one. Returns the number of members that it has
-    removed.
-    """
+    """Runs SREM. Returns the number of members that it has removed."""
     return remove_named(view, key, names, _set_to_write(view, key), b"srem")
 
 
@@ -183,9 +177,7 @@ def _smembers(view: SlotView, key: bytes) -> Steps:
 
 
 def _srandmember(view: SlotView, key: bytes, count: int | None) -> Steps:
-    """Runs SRANDMEMBER. Without a count it returns one random member, or nil. With one it returns an array of members.
-    A negative count allows a member to repeat.
-    """
+    """Runs SRANDMEMBER, which returns random members. A negative count allows a member to repeat."""
     members = _set_to_read(view, key)
     if count is None:
         return members.item_at(view.random.randrange(members.length()))[0] if members.length() else None
@@ -223,9 +215,7 @@ def _smove(view: SlotView, key: bytes, destination: bytes, member: bytes) -> obj
 
 
 def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, list[FieldMap]]:
-    """Returns the sets under `keys`, in order, and yields between them. Duplicates among the keys after the first are
-    read only once. The first key may appear again, which matters for SDIFF.
-    """
+    """Returns the sets under `keys` in order. Only the first key may appear twice, which matters for SDIFF."""
     sets = [_set_to_read(view, keys[0])]
     seen: set[bytes] = set()
     for key in keys[1:]:
@@ -243,9 +233,7 @@ def _combine(view: SlotView, keys: list[bytes], combine: _Combine) -> Steps:
 
 
 def _combine_and_store(view: SlotView, destination: bytes, keys: list[bytes], combine: _Combine, name: str) -> Steps:
-    """Runs SINTERSTORE, SUNIONSTORE or SDIFFSTORE. They replace the first key by the set that SINTER, SUNION or SDIFF
-    returns for the others, or delete it if that is empty, and return the number of members.
-    """
+    """Runs SINTERSTORE, SUNIONSTORE or SDIFFSTORE. Returns the size of the result, which replaces `destination`."""
     sets = yield from _sets_to_read(view, keys)
     result = FieldMap(view.new_collection(ValueType.SET))
     for members in combine(sets, _MeteredMemory(view.meter)):

@@ -48,9 +48,7 @@ _OPERANDS: Final = {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 """How many arguments follow each option that has any."""
 
 _Weighted = tuple[float | bytes, bytes]
-"""One element of a SORT as the pair `(weight, element)`. The weight is the number or the bytes to sort by, and the
-element breaks ties.
-"""
+"""The pair `(weight, element)`. SORT orders by the weight, and the element breaks ties."""
 
 
 @dataclass(slots=True)
@@ -61,9 +59,7 @@ class _SortOptions:
     alpha: bool = False
     """Whether weights are compared as bytes, and not as numbers."""
     sorts: bool = True
-    """Whether the elements are sorted. It is False after a BY pattern without `*`, which leaves them in the order of
-    their collection.
-    """
+    """False after a BY pattern without `*`, which leaves the elements in the order of their collection."""
     offset: int = 0
     count: int = -1
     """The most elements to return. A negative number means all."""
@@ -120,9 +116,7 @@ def _has_pattern(key: bytes, reader: ArgumentReader, may_store: bool) -> bool:
 
 
 def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -> Steps:
-    """Runs SORT or SORT_RO. Returns the sorted elements, or for each of them what the GET patterns find. With STORE
-    these replace another key as a list, and their number is returned.
-    """
+    """Runs SORT or SORT_RO. With STORE, the result is stored as a list, and its length is returned."""
     options = yield from _parse_options(reader, may_store)
     if not is_pinned(view.call.namespace) and options.has_pattern:
         raise refusal(f"ERR BY and GET patterns of SORT may name keys of other slots. {SHARDED_HINT}")
@@ -212,10 +206,8 @@ def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, 
 
 
 def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float | bytes:
-    """Returns the weight of `element`: the number or, with ALPHA, the bytes by which SORT orders it. If the BY pattern
-    finds nothing, the weight is 0, or with ALPHA lower than every other.
-
-    Raises: `CommandError` if the weight must be a number and is not.
+    """Returns the value by which SORT orders `element`. If the BY pattern finds nothing, that is 0, or with ALPHA the
+    lowest value. Raises: `CommandError` if it must be a number and is not.
     """
     value = element if options.by is None else _look_up(view, options.by, element)
     if options.alpha:

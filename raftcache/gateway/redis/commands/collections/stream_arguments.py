@@ -24,11 +24,7 @@ _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument
 
 
 def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
-    """Parses the id of a stream entry, such as `5-1` (milliseconds and sequence number), into 16 bytes. An id without a
-    sequence number gets `missing_sequence`.
-
-    Raises: `CommandError` if it is no id.
-    """
+    """Parses an id such as `5-1` into 16 bytes. One such as `5` gets `missing_sequence`. Raises: `CommandError`."""
     match = _ID.fullmatch(argument) if len(argument) <= _ID_TEXT_BYTES_MAX else None
     if match is not None:
         time_ms, sequence = int(match[1]), int(match[2] or missing_sequence)
@@ -38,9 +34,7 @@ def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
 
 
 def shifted_id(entry_id: bytes, distance: int) -> bytes:
-    """Returns the stream id `entry_id` plus `distance`, with the id taken as one 128-bit number. The sum must be a
-    valid id.
-    """
+    """Adds `distance` to `entry_id` as to one 128-bit number. The sum must be a valid id."""
     return (int.from_bytes(entry_id, "big") + distance).to_bytes(STREAM_ID_BYTES, "big")
 
 
@@ -60,9 +54,7 @@ def parse_interval(start: bytes, end: bytes) -> tuple[bytes, bytes]:
 
 
 def _parse_bound(argument: bytes, missing_sequence: int) -> bytes:
-    """Returns the id in the start or end argument of XRANGE, and ignores a leading `(`. `-` and `+` are the lowest and
-    the highest id. An id without a sequence number gets `missing_sequence`.
-    """
+    """Parses a bound of XRANGE like `parse_id`, but accepts `-` and `+`, and ignores a leading `(`."""
     if argument in (b"-", b"+"):
         return ZERO_ID if argument == b"-" else MAX_ID
     return parse_id(argument.removeprefix(b"("), missing_sequence)
@@ -79,9 +71,7 @@ class AddOptions:
         """The value of the option MINID, which is the lowest id to keep, or b"" without that option."""
         self.approximate = False
         self.removed_max = -1
-        """The value of the option LIMIT, which is the most entries to remove, or -1 without that option. 0 means no
-        limit.
-        """
+        """The option LIMIT: the most entries to remove, 0 for no limit, or -1 without that option."""
         self.creates = True
         self.new_id = b""
         """The id of the new entry, or b"" for `*`. Its sequence number is 0 unless `has_sequence`."""

@@ -36,14 +36,10 @@ from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStre
 from raftcache.statemachine.model.results import ValueType
 
 BLOCK_ENTRIES_MAX: Final = 100
-"""Trimming with `~` removes entries in blocks of at most this many, as Redis does.
-So most XADDs change only one end.
-"""
+"""Trimming with `~` removes blocks of at most this many entries, as in Redis. So most XADDs change only one end."""
 
 BLOCK_BYTES_MAX: Final = 8192
-"""The quota bytes that limit one block of entries which approximate trimming (`~`) removes together. With large
-entries, a block therefore has fewer than `BLOCK_ENTRIES_MAX`.
-"""
+"""The most quota bytes of such a block. With large entries, it has fewer than `BLOCK_ENTRIES_MAX`."""
 
 
 def _stream_to_read(view: SlotView, key: bytes) -> EntryStream:
@@ -64,9 +60,7 @@ def _existing_stream(view: SlotView, key: bytes) -> EntryStream:
 
 
 def _xadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
-    """Runs XADD, which appends an entry and then may trim the stream. Returns the entry's id, or nil if the key is
-    absent and NOMKSTREAM is given.
-    """
+    """Runs XADD. Returns the new entry's id, or nil if the key is absent and NOMKSTREAM is given."""
     options = AddOptions(reader, adds=True)
     fields = reader.rest()
     if not fields or len(fields) % 2:
@@ -84,9 +78,7 @@ def _xadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
 
 
 def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
-    """Returns the id of the entry that an XADD with `options` appends at the Unix time `now_ms`. Raises: `CommandError`
-    if that would not be above `last_id`.
-    """
+    """Returns the id for an XADD at the Unix time `now_ms`. Raises: `CommandError` unless it is above `last_id`."""
     if last_id == MAX_ID:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
     wanted = options.new_id or ID_PARTS.pack(now_ms, 0)
@@ -99,9 +91,7 @@ def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
 
 
 def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
-    """Returns how many of the oldest entries of `stream` the option MAXLEN or MINID of an XADD or XTRIM removes, within
-    its LIMIT. With `~`, the number is rounded down to whole blocks of entries, unless it covers all entries.
-    """
+    """Returns how many of the oldest entries `options` remove. With `~` these are whole blocks, or all entries."""
     length = stream.length()
     if options.id_min:
         count = stream.count_below(options.id_min)
@@ -184,9 +174,7 @@ def _shown(entry: StreamEntry) -> list[object]:
 def _entries(
     view: SlotView, stream: EntryStream, lo: int, hi: int, *, reverse: bool = False
 ) -> Generator[None, None, EncodedReply]:
-    """Returns the encoded Redis array of the entries at the positions `[lo, hi)` of `stream`, newest first if
-    `reverse`. It yields after each page that it reads, so that the caller can pause.
-    """
+    """Returns the reply with the entries at the positions `[lo, hi)` of `stream`, newest first if `reverse`."""
     reply = ReplyBuilder(view)
     for entries in stream.chunks(lo, hi, reverse=reverse):
         reply.add([_shown(entry) for entry in entries])
@@ -231,9 +219,7 @@ def _with_last_ids(view: SlotView, options: ReadOptions) -> list[bytes]:
 
 
 def _xread(view: SlotView, reader: ArgumentReader) -> Steps:
-    """Runs XREAD once, without waiting even if BLOCK is given. Returns each stream that has entries above the given id
-    with these entries, or nil if none has any.
-    """
+    """Runs XREAD once, without waiting. Returns each stream's entries above its given id, or nil if there are none."""
     options = ReadOptions(reader)
     resolved = _with_last_ids(view, options)
     reply = ReplyBuilder(view, MAP if view.protocol == 3 else ARRAY)
@@ -250,17 +236,13 @@ def _xread(view: SlotView, reader: ArgumentReader) -> Steps:
 
 
 def _xread_waits(options: ArgumentReader) -> Wait | None:
-    """Returns the timeout of an XREAD and what it waits for, which is a write to any of its streams. Returns None
-    without the option BLOCK.
-    """
+    """Returns how an XREAD waits for a write to any of its streams, or None without the option BLOCK."""
     block_ms = ReadOptions(options).block_ms
     return None if block_ms < 0 else Wait(ValueType.STREAM, block_ms, count=0)
 
 
 def _xinfo_stream(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
-    """Runs XINFO STREAM. Returns a map with the stream's length and ids, and its first and last entry. With FULL it has
-    the first COUNT entries instead. The sizes of Redis' radix tree are those that blocks of 100 entries would have.
-    """
+    """Runs XINFO STREAM. The sizes of Redis' radix tree are those that blocks of 100 entries would have."""
     stream, full = _existing_stream(view, key), options.accept(b"FULL")
     count = options.integer() if full and options.left() == 2 and options.accept(b"COUNT") else -1
     if options.left():

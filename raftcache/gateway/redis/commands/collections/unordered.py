@@ -31,14 +31,10 @@ most about a tenth of a second.
 """
 
 SORTED_INTEGERS_MAX: Final = 512
-"""A set of at most this many integers is returned sorted, and scanned at once.
-It is Redis' `set-max-intset-entries`.
-"""
+"""The largest set of integers that is returned sorted and scanned at once: Redis' `set-max-intset-entries`."""
 
 ORDERED_MEMBERS_MAX: Final = 128
-"""A sorted set of at most this many members is scanned at once and in order.
-It is Redis' `zset-max-listpack-entries`.
-"""
+"""The largest sorted set that is scanned at once and in order: Redis' `zset-max-listpack-entries`."""
 
 ORDERED_BYTES_MAX: Final = 128 << 10
 """The most quota bytes of a sorted set that ZSCAN returns whole and in order. `ORDERED_MEMBERS_MAX` members of 64 bytes
@@ -111,9 +107,7 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
 
 
 def _sorted_integers(members: FieldMap) -> list[bytes]:
-    """Returns the members of a set in numerical order if all are integers and there are at most `SORTED_INTEGERS_MAX`.
-    Otherwise it returns an empty list.
-    """
+    """Returns a set of at most `SORTED_INTEGERS_MAX` integers in numerical order, or [] for any other set."""
     integers: list[bytes] = []
     if members.length() <= SORTED_INTEGERS_MAX:
         for names, _ in members.chunks():
@@ -134,7 +128,7 @@ def are_integers(members: list[bytes]) -> bool:
 
 
 def _scan_options(options: ArgumentReader) -> tuple[int, GlobPattern | None, bool]:
-    """Parses the options COUNT, MATCH and NOVALUES of HSCAN, SSCAN or ZSCAN. The pattern is None if everything matches."""
+    """Parses the options COUNT, MATCH and NOVALUES. The pattern is None if everything matches."""
     count, glob, no_values = 10, b"*", False
     while options.left():
         if options.accept(b"NOVALUES"):
@@ -163,11 +157,8 @@ def read_random_count(options: ArgumentReader, flag: bytes) -> tuple[int, bool]:
 
 
 def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chunk]:
-    """Yields randomly chosen fields with their values, a few at a time, as two lists. The map must not change
-    meanwhile.
-
-    For a positive `count` these are that many distinct fields, or all. For a negative one they are `-count` fields,
-    among which any may repeat.
+    """Yields up to `count` distinct random fields with their values, a few at a time. A negative `count` yields
+    `-count` fields, which may repeat. The map must not change meanwhile.
     """
     length = fields.length()
     if count >= length:

@@ -32,9 +32,7 @@ def _auth(client: RedisClient, first: bytes, second: bytes | None) -> object:
 
 
 def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callable[[], object]) -> DeferredReply:
-    """Returns a deferred reply that signs the client in as `user` with the password or token `secret`. The reply is the
-    result of `on_success()`, or the error if signing in fails.
-    """
+    """Signs the client in with the password or token `secret`, and replies with `on_success()` or the error."""
 
     def start(done: Callable[[object], None]) -> None:
         def on_signed_in(error: CommandError | RaftCacheError | None) -> None:
@@ -46,9 +44,7 @@ def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callab
 
 
 def _hello(client: RedisClient, options: ArgumentReader) -> object:
-    """Runs HELLO, which switches the connection to RESP2 or RESP3 and takes the options AUTH and SETNAME. Returns the
-    map that describes the server. If it fails, it changes nothing.
-    """
+    """Runs HELLO, which selects RESP2 or RESP3 and describes the server. If it fails, it changes nothing."""
     protocol, name = client.protocol, client.name
     credentials: list[bytes] = []
     if options.left():
@@ -85,9 +81,7 @@ def _greet(client: RedisClient, protocol: int, name: bytes) -> object:
 
 
 def _acl(client: RedisClient, subcommand: bytes, options: ArgumentReader) -> object:
-    """Runs ACL WHOAMI, which returns the name of the client's user. Raises: `CommandError`, which names raftcache's own
-    commands, for any other subcommand.
-    """
+    """Runs ACL WHOAMI. Raises: `CommandError` for any other subcommand."""
     if keyword(subcommand) != b"WHOAMI":
         raise CommandError(
             "ERR ACL has only WHOAMI here: manage access with `raftcache auth user`, `raftcache auth role` and `raftcache auth token`"

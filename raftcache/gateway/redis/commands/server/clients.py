@@ -64,10 +64,7 @@ def check_name_length(name: bytes, limits: LimitsSection) -> None:
 
 
 def check_printable(name: bytes, what: str) -> bytes:
-    """Returns `name` if it has only printable ASCII characters and no spaces.
-
-    Raises: `CommandError` otherwise. `what` describes the name in the error's text.
-    """
+    """Returns `name`. Raises: `CommandError`, which calls it `what`, unless it is printable ASCII without spaces."""
     if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
@@ -125,9 +122,7 @@ def _describe_client(client: ClientState, tracking: TrackingClient | None) -> st
 
 
 def _client_list(client: RedisClient, options: ArgumentReader) -> object:
-    """Runs CLIENT LIST, which describes the clients of this node, optionally filtered by ID or TYPE. A user without
-    the privilege `monitor` sees only its own.
-    """
+    """Runs CLIENT LIST. A user without the privilege `monitor` sees only its own clients."""
     clients = visible_clients(client)
     if options.accept(b"ID", 1):
         wanted = {parse_integer(word, "ERR Invalid client ID") for word in options.rest()}
@@ -170,7 +165,7 @@ class _KillFilter:
     local_address: str | None = None
     user: str | None = None
     opened_by_ns: int | None = None
-    """For CLIENT KILL MAXAGE, only connections that were opened by this monotonic time match. None means any age."""
+    """For MAXAGE, the monotonic time by which the connection must have been opened."""
     skips_caller: bool = True
 
     def matches(self, client: ClientState) -> bool:
@@ -186,9 +181,7 @@ class _KillFilter:
 
 
 def _kill(client: RedisClient, options: ArgumentReader) -> object:
-    """Runs CLIENT KILL, which closes connections of this node. The deferred reply is their number or, for the old form
-    with only an address, OK.
-    """
+    """Runs CLIENT KILL. The reply is the number of closed connections, or OK for the old form with only an address."""
     if options.left() == 1:
         return client.env.pacer.deferred_reply(_kill_address(client, text(options.take())))
     return client.env.pacer.deferred_reply(_kill_matching(client, _parse_kill_filter(client, options)))
@@ -225,18 +218,14 @@ def _parse_kill_filter(client: RedisClient, options: ArgumentReader) -> _KillFil
 
 
 def _kill_address(client: RedisClient, address: str) -> Steps:
-    """Closes the connection from `address`, and returns OK. Raises: `CommandError` if there is none that `client` may
-    close.
-    """
+    """Closes the connection from `address`. Raises: `CommandError` if there is none that `client` may close."""
     if not (yield from _kill_matching(client, _KillFilter(address=address, skips_caller=False))):
         raise CommandError("ERR No such client")
     return "OK"
 
 
 def _kill_matching(client: RedisClient, wanted: _KillFilter) -> Steps:
-    """Closes the connections that match `wanted`, yields after each client, and returns their number. A user without
-    the privilege `operate` closes only its own. The connection of `client` itself gets its reply first.
-    """
+    """Closes the matching connections that `client` may close, its own after the reply. Returns their number."""
     connected, access, count = client.services.connected, client.access, 0
     for each in list(connected.values()):
         if each.id in connected and _may_interrupt(client, each) and wanted.matches(each):
@@ -261,9 +250,7 @@ def _may_interrupt(client: RedisClient, other: ClientState) -> bool:
 
 
 def _unblock(client: RedisClient, client_id: bytes, reason: bytes | None) -> object:
-    """Runs CLIENT UNBLOCK, which ends the blocking command of a client of this node as if by its timeout, or with an
-    error. Returns 1, or 0 if there is no such blocked client that `client` may unblock.
-    """
+    """Runs CLIENT UNBLOCK. Returns 1, or 0 if there is no such blocked client that `client` may unblock."""
     if reason not in (None, b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
     other = client.services.connected.get(parse_integer(client_id))
@@ -276,9 +263,7 @@ def _unblock(client: RedisClient, client_id: bytes, reason: bytes | None) -> obj
 
 
 def _reply(client: RedisClient, mode: bytes) -> object:
-    """Runs CLIENT REPLY, which switches the connection's replies on or off, or suppresses that of the next command.
-    Inside MULTI it is refused, because the reply of EXEC must have an element for each command.
-    """
+    """Runs CLIENT REPLY. Inside MULTI it is refused, because EXEC's reply must have an element for each command."""
     if client.transaction.open:
         client.transaction.refused = True
         raise CommandError("ERR Command not allowed inside a transaction")

@@ -37,9 +37,7 @@ Done = Callable[[object], None]
 
 
 def _config_get(client: RedisClient, globs: list[bytes]) -> object:
-    """Runs CONFIG GET. The deferred reply has those settings that match the patterns, out of the few Redis settings
-    which clients and tools ask for, such as `maxmemory`.
-    """
+    """Runs CONFIG GET."""
     bytes_max, policy = visible_memory_limit(client)
     settings = {
         "appendfsync": "always",
@@ -59,9 +57,7 @@ def _config_get(client: RedisClient, globs: list[bytes]) -> object:
 
 
 def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
-    """Returns the reply of CONFIG GET: the settings whose names match one of the glob patterns. It yields after each
-    pattern.
-    """
+    """Returns the settings whose names match one of `globs`."""
     found: set[str] = set()
     for glob in globs:
         pattern = GlobPattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
@@ -71,9 +67,7 @@ def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
 
 
 def _check_config_set(limits: LimitsSection, pairs: list[bytes]) -> None:
-    """Checks that a CONFIG SET names only settings that it may change. Raises: `CommandError` for a name without a
-    value; `InvalidRequest` for any other setting.
-    """
+    """Raises `CommandError` for a name without a value, and `InvalidRequest` for a setting that cannot be changed."""
     if len(pairs) % 2:
         raise CommandError(SYNTAX_ERROR)
     if any(text(name).lower() not in _CHANGEABLE for name in pairs[::2]):
@@ -120,11 +114,7 @@ def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
 
 
 def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Callable[[], None]], None]:
-    """Returns a function that sets the setting `name` to `value` on all running nodes, and then calls the callback that
-    it is given.
-
-    Raises: `CommandError` if the value is invalid.
-    """
+    """Returns a function that changes a setting on all running nodes. Raises: `CommandError` for an invalid value."""
     if name == _EVENTS:
         if value.strip(EVENT_FLAGS):
             raise _invalid(name, f"Invalid event class character. Use '{EVENT_FLAGS}'.")

@@ -58,9 +58,7 @@ def _command_row(command: RedisCommand[RedisClient]) -> object:
 
 
 def _command_info(client: RedisClient, asked: list[bytes]) -> object:
-    """Runs COMMAND or COMMAND INFO. Returns the description of each named command (nil if it is unknown), or of all
-    commands if none is named.
-    """
+    """Runs COMMAND or COMMAND INFO, which describe the named commands or else all. An unknown one gets nil."""
     commands = client.table.commands
     names = [keyword(name) for name in asked] or list(commands)
     rows = {name: _command_row(commands[name]) for name in commands.keys() & names}

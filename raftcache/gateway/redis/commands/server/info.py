@@ -80,8 +80,7 @@ class InfoCommand:
     def __init__(self) -> None:
         self._run_id = secrets.token_hex(20)
         self._removals = _RemovalTotals()
-        """The totals of expired and evicted keys for the standalone port. The cluster port has none, because it counts
-        the shards that the node leads, and those change."""
+        """The totals of the standalone port. The cluster port has none, because the shards that it counts change."""
         self._peak_bytes: dict[str, int] = {}
         """The highest `used_memory` that was reported, by `RedisClient.mode`."""
 
@@ -111,9 +110,7 @@ class InfoCommand:
         return DeferredReply(lambda done: start_fanout(client, count, timeout_ms, partial(on_counted, done)))
 
     def _reply(self, client: RedisClient, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
-        """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
-        the shards were not asked or did not respond.
-        """
+        """Builds the `wanted` sections. `counts` is by database, or None if the shards have not supplied it."""
         env, times = client.env, os.times()
         clients = visible_clients(client) if "clients" in wanted else []
         sections: dict[str, InfoFields] = {
@@ -153,7 +150,6 @@ class InfoCommand:
         return verbatim("\r\n".join(shown), client.protocol)
 
     def _server_section(self, client: RedisClient) -> InfoFields:
-        """Returns the fields of INFO's section `Server`, such as the version, the process id and the uptime."""
         clock, system = client.env.gateway.clock, os.uname()
         uptime_s = (clock.monotonic_ns() - client.env.started_ns) // NS_PER_SECOND
         return {
@@ -171,9 +167,7 @@ class InfoCommand:
         }
 
     def _memory_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
-        """Returns the fields of INFO's section `Memory`: the selected database's limit and eviction policy and, unless
-        the shards' `counts` by database are None, the memory in use and its peak.
-        """
+        """Returns the section `Memory`. Without `counts`, it has only the selected database's limit and policy."""
         fields: InfoFields = {}
         if counts is not None:
             used_bytes = sum([each.used_bytes for each in counts.values()])
@@ -188,9 +182,7 @@ class InfoCommand:
         return fields
 
     def _stats_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
-        """Returns the fields of INFO's section `Stats`: this node's counters and, unless the shards' `counts` by
-        database are None, the numbers of expired and evicted keys.
-        """
+        """Returns the section `Stats`. Without `counts`, it lacks the numbers of expired and evicted keys."""
         env, stats = client.env, client.env.stats
         fields: InfoFields = {
             "total_connections_received": stats.connections_total,
@@ -221,9 +213,7 @@ class InfoCommand:
 
 
 def visible_clients(client: RedisClient) -> list[ClientState]:
-    """Returns the clients of this node that `client` may know of: all with the privilege `monitor`, and otherwise those
-    of its own user.
-    """
+    """Returns all clients of this node if `client` has the privilege `monitor`, and otherwise those of its user."""
     clients, user = client.services.connected.values(), client.access.permissions.user_id
     if client.access.may_monitor():
         return list(clients)
@@ -239,9 +229,7 @@ def visible_memory_limit(client: RedisClient) -> tuple[int, str]:
 
 
 def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> FanoutRounds:
-    """Fills `counts` with the key counts of every existing database that the client may see, with one round of requests
-    to the shards per database.
-    """
+    """Fills `counts` for every existing database that the client may see, in one round per database."""
     counts.clear()
     for database, namespace in list(client.services.databases.existing().items()):
         readable = client.access.permissions.in_namespace(namespace_of_database(database)).readable
@@ -254,9 +242,7 @@ def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> Fanou
 
 
 def _commandstats_section(client: RedisClient) -> InfoFields:
-    """Returns the fields of INFO's section `Commandstats`: the calls, microseconds and failures of each command on this
-    node.
-    """
+    """Returns the section `Commandstats`: the calls, microseconds and failures of each command."""
     fields: InfoFields = {}
     for method, each in client.env.stats.commands.items():
         name, took_us = method.removeprefix("redis."), each.took_ns // 1000

@@ -124,7 +124,7 @@ def _caching(client: RedisClient, answer: bytes) -> object:
 
 
 def _get_redirect(client: RedisClient) -> object:
-    """Runs CLIENT GETREDIR. Returns the id of the client that gets the invalidations, 0 for none, or -1 without tracking."""
+    """Runs CLIENT GETREDIR. Returns the id given to REDIRECT, 0 without that option, or -1 without tracking."""
     return -1 if client.tracking is None else client.tracking.options.redirect
 
 

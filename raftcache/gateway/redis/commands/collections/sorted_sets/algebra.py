@@ -28,18 +28,14 @@ from raftcache.statemachine.collections.sorted_set import ScoredChunk, decode_sc
 from raftcache.statemachine.model.results import ValueType
 
 HELD_MEMBER_BYTES: Final = 200
-"""The memory that a member of a result takes besides its own bytes: its objects, and its entries in a dict and
-a list.
-"""
+"""The memory that a member of a result takes besides its own bytes: its objects, and its dict and list entries."""
 
 READ_COST_BYTES: Final = 384
 """The work, in bytes for `CostMeter.count_scan`, of reading one member of an input set in order. Together with the cost
 of the pages, it lets a command read about 1.5 million members.
 """
 LOOKUP_COST_BYTES: Final = 6144
-"""The work, in bytes for `CostMeter.count_scan`, of looking up one member in an input set. A lookup may decode a whole
-page.
-"""
+"""The work, in the same unit, of looking up one member in an input set, which may decode a whole page."""
 
 _LIMITED_BLOCK_MIN: Final = 256
 """The number of members in the first block that ZINTERCARD with a LIMIT tests against the other inputs. Each further
@@ -82,9 +78,7 @@ class _WeightedSet:
     weight: float = 1.0
 
     def weighted(self, value: bytes) -> float:
-        """Returns the weighted score of a member that has the stored `value`.
-        A member of a plain set has the score 1.
-        """
+        """Returns the weighted score for a member's stored `value`. A member of a plain set has the score 1."""
         return self.weight * decode_score(value) if value else self.weight
 
 
@@ -92,7 +86,6 @@ class _SortedSetCombination:
     """One run of ZUNION, ZINTER, ZDIFF or a variant: its inputs, its options, and the memory that it holds."""
 
     def __init__(self, view: SlotView, name: str, operator: _SetOperator) -> None:
-        """Creates an empty run of the command `name`. `parse` then adds its inputs."""
         self._view = view
         self._name = name
         self._operator = operator
@@ -176,9 +169,7 @@ class _SortedSetCombination:
         self._held_bytes = 0
 
     def _add(self, scores: Scores, source: _WeightedSet, names: list[bytes], values: list[bytes]) -> None:
-        """Adds some members of `source`, which have the stored `values`, to the union `scores`, and counts their
-        memory.
-        """
+        """Adds some members of `source` to the union `scores`, and counts their memory."""
         size = 0
         for name, value in zip(names, values, strict=True):
             score, total = _number(source.weighted(value)), scores.get(name)
@@ -189,9 +180,7 @@ class _SortedSetCombination:
         self._view.meter.count_read(size)
 
     def _filter(self, scores: Scores) -> Generator[None, None, Scores]:
-        """Returns the intersection or difference of `scores`, which are members of the first input, and the other
-        inputs.
-        """
+        """Returns the intersection or difference of `scores`, from the first input, and the other inputs."""
         subtracts = self._operator is _SetOperator.DIFF
         for other in self._inputs[1:]:
             if not scores or not other.members.length():
@@ -268,9 +257,7 @@ def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> S
 
 
 def _in_order(scores: Scores) -> Generator[None, None, Iterator[ScoredChunk]]:
-    """Returns the members of `scores` with their scores, ordered by score and then by member, and empties `scores`. It
-    sorts a few members in each step, and the returned iterator merges these sorted runs.
-    """
+    """Empties `scores`, and returns its members ordered by score and then by name. It is a merge sort in steps."""
     runs: list[Iterator[tuple[float, bytes]]] = []
     while scores:
         items = [scores.popitem() for _ in range(min(len(scores), _SORTED_AT_ONCE_MAX))]

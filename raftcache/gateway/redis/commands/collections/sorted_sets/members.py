@@ -49,9 +49,7 @@ def sorted_set_to_write(view: SlotView, key: bytes) -> SortedSet:
 
 
 def _zadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
-    """Runs ZADD, which adds members or changes their scores. The most common form, with one member and no option, needs
-    no generator.
-    """
+    """Runs ZADD. The most common form, with one member and no option, needs no generator."""
     options = _read_add_options(reader)
     if options or reader.left() > 2:
         return _add(view, key, reader.rest(), options)
@@ -132,9 +130,7 @@ def _allowed_score(old: float | None, given: float, options: set[bytes]) -> floa
 
 
 def _zrem(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
-    """Runs ZREM, which removes members, and the key with the last one. Returns the number of members that it has
-    removed.
-    """
+    """Runs ZREM. Returns the number of members that it has removed."""
     return remove_named(view, key, names, sorted_set_to_write(view, key), b"zrem")
 
 
@@ -158,10 +154,7 @@ def _zmscore(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
 
 
 def _zrank(view: SlotView, key: bytes, member: bytes, with_score: bool | None, reverse: bool) -> object:
-    """Runs ZRANK or ZREVRANK.
-    Returns a member's position from the lowest or the highest score, or nil if it is absent. With WITHSCORE it returns
-    the position and the score.
-    """
+    """Runs ZRANK or ZREVRANK. Returns a member's position, with its score if asked, or nil if it is absent."""
     members = sorted_set_to_read(view, key)
     rank = members.rank(member)
     if rank is None:
@@ -171,9 +164,7 @@ def _zrank(view: SlotView, key: bytes, member: bytes, with_score: bool | None, r
 
 
 def _zrandmember(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
-    """Runs ZRANDMEMBER. Without a count it returns one random member, or nil. With one it returns an array of members,
-    each with its score if WITHSCORES is given. A negative count allows a member to repeat.
-    """
+    """Runs ZRANDMEMBER, which returns random members. A negative count allows a member to repeat."""
     if not options.left():
         fields = FieldMap(sorted_set_to_read(view, key).collection)
         return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None

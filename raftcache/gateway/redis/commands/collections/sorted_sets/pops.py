@@ -26,18 +26,14 @@ from raftcache.statemachine.model.results import ValueType
 
 
 def _zpop(view: SlotView, key: bytes, count: int | None, lowest: bool) -> Steps:
-    """Runs ZPOPMIN or ZPOPMAX. Returns the members that it has removed with their scores: one, or up to the given
-    count.
-    """
+    """Runs ZPOPMIN or ZPOPMAX. Returns the members that it has removed, with their scores."""
     reply, nested = ReplyBuilder(view), count is not None and view.protocol == 3
     yield from _pop(view, key, 1 if count is None else count, reply, lowest=lowest, nested=nested)
     return reply.finish()
 
 
 def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> Steps:
-    """Runs one attempt of BZPOPMIN or BZPOPMAX, which pop from the first of their sorted sets that exists. Returns that
-    key, the member and its score, or nil.
-    """
+    """Runs one attempt of BZPOPMIN or BZPOPMAX. Returns the first existing key, its member and the score, or nil."""
     key = yield from _first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
@@ -48,9 +44,7 @@ def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> 
 
 
 def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> Steps:
-    """Runs ZMPOP, which pops up to COUNT members from the first of its sorted sets that exists. Returns that key and
-    the pairs of a member and its score, or nil.
-    """
+    """Runs ZMPOP. Returns the first key that exists with up to `count` popped members and their scores, or nil."""
     key = yield from _first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
@@ -76,10 +70,7 @@ def _first_existing(view: SlotView, keys: list[bytes]) -> Generator[None, None, 
 
 
 def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest: bool, nested: bool) -> Steps:
-    """Removes up to `count` members from the sorted set under `key`, and appends them with their scores to `reply`. It
-    takes those with the lowest scores if `lowest` is set, and otherwise those with the highest. With `nested`, each
-    member and its score form an array of their own.
-    """
+    """Moves up to `count` members with their scores into `reply`. With `nested`, each pair is an array of its own."""
     members = sorted_set_to_write(view, key)
     length = members.length()
     lo, hi = (0, min(count, length)) if lowest else (max(0, length - count), length)

@@ -44,21 +44,13 @@ RankFinder = Callable[[SortedSet], tuple[int, int]]
 
 
 def _by_rank(start: bytes, stop: bytes) -> RankFinder:
-    """Parses the range between the inclusive indexes `start` and `stop`, of which negative ones count from the end.
-    Returns a function that finds the ranks of that range in a sorted set.
-
-    Raises: `CommandError`.
-    """
+    """Parses a range between two inclusive indexes. Negative ones count from the end. Raises: `CommandError`."""
     first, last = parse_integer(start), parse_integer(stop)
     return lambda members: rank_range(first, last, members.length())
 
 
 def _by_score(low: bytes, high: bytes) -> RankFinder:
-    """Parses a range between two scores, such as `(1` and `+inf`. Returns a function that finds the ranks of that range
-    in a sorted set.
-
-    Raises: `CommandError`.
-    """
+    """Parses a range between two scores, such as `(1` and `+inf`. Raises: `CommandError`."""
     (lowest, skips_lowest), (highest, skips_highest) = parse_score_bound(low), parse_score_bound(high)
 
     def find(members: SortedSet) -> tuple[int, int]:
@@ -69,11 +61,7 @@ def _by_score(low: bytes, high: bytes) -> RankFinder:
 
 
 def _by_member(low: bytes, high: bytes) -> RankFinder:
-    """Parses a lexicographical range, whose ends are `[included`, `(excluded`, `-` or `+`. Returns a function that
-    finds the ranks of that range in a sorted set.
-
-    Raises: `CommandError`.
-    """
+    """Parses a lexicographical range, whose ends are `[included`, `(excluded`, `-` or `+`. Raises: `CommandError`."""
     if not all(bound in (b"-", b"+") or bound.startswith((b"[", b"(")) for bound in (low, high)):
         raise CommandError("ERR min or max not valid string range item")
 
@@ -95,9 +83,7 @@ _RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": _by_score, b"BYLEX": _
 
 @dataclass(slots=True)
 class _RangeQuery:
-    """The options of ZRANGE or ZRANGESTORE. For an older command, such as ZREVRANGEBYLEX, the command's name determines
-    `by` and `reverse`.
-    """
+    """The options of ZRANGE or ZRANGESTORE. The name of an older form, such as ZREVRANGE, fixes `by` and `reverse`."""
 
     by: bytes | None = None
     """The kind of the range, as a key of `_RANGE_PARSERS`, or None until an option says it."""
@@ -211,8 +197,7 @@ def store_members(view: SlotView, key: bytes, chunks: Iterable[ScoredChunk], eve
 def remove_ranks(
     view: SlotView, key: bytes, members: SortedSet, ranks: tuple[int, int], event: bytes
 ) -> Iterator[None]:
-    """Removes the members with the `ranks` `[lo, hi)` from the sorted set under `key`, in steps, and saves the rest with
-    the keyspace event `event`. If no member remains, it deletes the key instead. An empty range changes nothing.
+    """Removes the `ranks` `[lo, hi)` from the sorted set under `key`, and saves it with the keyspace event `event`.
 
     Each removed member may change a page, and a command may change only so many. So if little is kept of a large set,
     that is copied to a new collection instead, and the old one is deleted in constant time.
@@ -236,8 +221,8 @@ def remove_ranks(
 
 
 def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> Generator[None, None, bool]:
-    """Returns whether the members with the `ranks` `[lo, hi)` should be removed by copying the others to a new sorted
-    set. That requires a large set, and a remainder that needs less quota than the set and fits into one commit.
+    """Returns whether to remove `ranks` by copying the other members to a new sorted set. That requires a large set,
+    and a remainder that needs less quota than the set and fits into one commit.
     """
     footprint = members.collection.stored_footprint
     if footprint < REBUILT_PAGES_MIN * view.limits.collection_page_bytes:

@@ -9,9 +9,7 @@ from typing import Final
 from raftcache.gateway.redis.protocol.replies import CommandError
 
 SCORE_BYTES_MAX: Final = 2048
-"""The longest text of a score, which bounds the time to parse it.
-The exact form of any double has at most 1,077 bytes.
-"""
+"""The longest text of a score, which bounds the time to parse it. Any double fits exactly into 1,077 bytes."""
 
 _DECIMAL: Final = re.compile(rb"(?i)[+-]?(?:(\d+(?:\.\d*)?|\.\d+)(?:e[+-]?\d+)?|inf|infinity)")
 _HEXADECIMAL: Final = re.compile(rb"(?i)[+-]?0x([\da-f]+(?:\.[\da-f]*)?|\.[\da-f]+)(?:p[+-]?\d+)?")
@@ -42,10 +40,8 @@ def parse_score_bound(argument: bytes) -> tuple[float, bool]:
 
 
 def _parse_double(argument: bytes, error: str) -> tuple[float, bytes]:
-    """Parses `argument` as a floating-point number. Returns the nearest double, and the digits that were written before
-    the exponent, which are empty for `inf`.
-
-    Raises: `CommandError` with the text `error` if it is not a number.
+    """Returns the double nearest to `argument`, and the digits before its exponent, which are empty for `inf`. Raises:
+    `CommandError` with the text `error`.
     """
     if len(argument) <= SCORE_BYTES_MAX:
         if match := _DECIMAL.fullmatch(argument):
