@@ -27,9 +27,7 @@ counted in checks, so a pause of this node itself does not count as silence.
 
 
 class Attempt:
-    """One request from the Redis server to a shard's leader that has no response yet. It carries either one operation
-    of the state machine, such as a `Put`, or a `LeaderCall`, which is a list of Redis commands.
-    """
+    """One request to a shard's leader that has no response yet. It carries an operation or a `LeaderCall`."""
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
         self.owner = owner
@@ -44,22 +42,15 @@ class Attempt:
         self.silent_ns = 0
         """How long the leader has responded to nothing."""
         self.request: Request | None = None
-        """The request that was submitted to this node. It is None for a `LeaderCall`, which is sent as an RPC
-        instead.
-        """
+        """The request that was submitted to this node, or None for a `LeaderCall`, which is an RPC."""
 
 
 class AttemptTracker:
-    """Tracks the requests in flight from this node's Redis server to shard leaders, and abandons one if its leader
-    changes or stops responding.
-    """
+    """Tracks this node's attempts, and abandons those whose leader has changed or is silent."""
 
     def __init__(self, env: RedisEnv, on_call_lost: Callable[[Attempt], None]) -> None:
-        """Creates an empty tracker of the requests in flight to shard leaders.
-
-        When it gives up on a list of Redis commands because the leader has changed or is silent, it calls
-        `on_call_lost`. When it gives up on an operation that was submitted to the node, it expires the deadline, and
-        the node fails it.
+        """`on_call_lost` gets each abandoned `LeaderCall`. An abandoned operation has its deadline expired instead, so
+        that the node fails it.
         """
         self._env = env
         self._on_call_lost = on_call_lost
@@ -71,17 +62,12 @@ class AttemptTracker:
         self._checking = False
 
     def begin_turn(self) -> None:
-        """Clears the cache of shard leaders at the start of an event-loop iteration, so that new requests are tracked
-        against the current leaders.
-        """
+        """Clears the cache of shard leaders at the start of an event-loop iteration."""
         self._leaders.clear()
 
     def begin(self, owner: object, shard: ShardId, waited_ns: int) -> Attempt:
-        """Starts tracking a request that is being sent to the leader of `shard`, and returns its record. `owner` is the
-        object to which the response will belong.
-
-        `waited_ns` is the time since the request was first sent. It is abandoned if the leader responds to nothing for
-        half of that, and at least for `SILENCE_TIMEOUT_NS`.
+        """Starts tracking an attempt of a request that was first sent `waited_ns` ago. Its leader may be silent for
+        half of that time, and at least for `SILENCE_TIMEOUT_NS`.
         """
         attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_TIMEOUT_NS, waited_ns // 2))
         self._in_flight[attempt] = None
@@ -91,9 +77,7 @@ class AttemptTracker:
         return attempt
 
     def end(self, attempt: Attempt, *, responded: bool) -> bool:
-        """Stops tracking a request to a shard's leader, and returns False if it had already ended. `responded` says
-        that its outcome came from the leader, which shows that the leader is alive.
-        """
+        """Stops tracking `attempt`, and returns False if it had ended. `responded` says that the leader is alive."""
         if responded:
             self._responsive.add(attempt.leader)
         attempt.request = None
@@ -103,9 +87,7 @@ class AttemptTracker:
         return True
 
     def _leader_of(self, shard: ShardId) -> NodeId | None:
-        """Returns the node that leads `shard`, or None if none is known. The answer is cached for this event-loop
-        iteration.
-        """
+        """Returns the cached leader of `shard`, or None if none is known."""
         if shard not in self._leaders:
             try:
                 self._leaders[shard] = self._env.leader_of(shard)
@@ -114,9 +96,7 @@ class AttemptTracker:
         return self._leaders[shard]
 
     def _check(self) -> None:
-        """Abandons the attempts whose leader has changed or is silent. It runs every `CHECK_INTERVAL_NS` while attempts
-        are in flight.
-        """
+        """Abandons the attempts whose leader has changed or is silent. It repeats while any are in flight."""
         self.begin_turn()
         responsive, self._responsive = self._responsive, set()
         # If this node leads, then nothing can be lost on the way.
@@ -136,9 +116,7 @@ class AttemptTracker:
         self._env.schedule()
 
     def _is_lost(self, attempt: Attempt, responsive: set[NodeId | None]) -> bool:
-        """Updates how long the attempt's leader has been silent, and returns whether to abandon the attempt.
-        `responsive` holds the leaders that have responded since the last check.
-        """
+        """Updates how long the attempt's leader has been silent, and returns whether to abandon the attempt."""
         leader = self._leader_of(attempt.shard)
         if attempt.leader is None or (attempt.request is not None and not attempt.request.started):
             # It has not left yet. The node sends it to whichever leader there will be.

@@ -76,11 +76,9 @@ class _SingleKeyRequest(SlotRequest):
         self._pending = pending
 
     def succeed(self, replies: list[bytes]) -> None:
-        """Passes the command's encoded reply, the only element of `replies`, to the Redis client."""
         self._client.complete(self._pending, replies[0])
 
     def fail(self, error: RaftCacheError) -> None:
-        """Passes `error` to the Redis client as the command's error reply."""
         self._client.complete(self._pending, encode(error, self.client.protocol))
 
 
@@ -132,15 +130,11 @@ class RedisClient(ClientState):
         down instead of being disconnected.
         """
         self._exclusive: PendingReply | None = None
-        """The pending reply of the command that runs exclusively, or waits to do so. No later command starts
-        meanwhile.
-        """
+        """The pending reply of the command that runs exclusively, or waits to do so."""
         self._exclusive_call: CommandCall | None = None
         """The exclusive command that waits for the earlier commands to finish."""
         self._exclusive_wait: Wait | None = None
-        """The timeout and the wake-up condition of `_exclusive_call` if that is a blocking command, and
-        otherwise None.
-        """
+        """How `_exclusive_call` waits if it is a blocking command, and otherwise None."""
         self._start_blocking = start_blocking
         self._replies_off = False
         """Whether CLIENT REPLY OFF is in effect."""
@@ -158,8 +152,8 @@ class RedisClient(ClientState):
             self.set_reply_mode(b"ON")
 
     def set_reply_mode(self, mode: bytes) -> None:
-        """Applies CLIENT REPLY: `mode` switches the client's replies `ON` or `OFF`, or with `SKIP` suppresses the reply
-        to its next command. The running command must be an exclusive one, and gets a reply only with `ON`.
+        """Applies CLIENT REPLY `ON`, `OFF` or `SKIP`. The running command must be an exclusive one, and gets a reply
+        only with `ON`.
         """
         assert self._exclusive is not None
         self._exclusive.silent = mode != b"ON"
@@ -179,16 +173,12 @@ class RedisClient(ClientState):
             self.tracker.disable(tracking)
 
     def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
-        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard. It may be
-        a part of a command such as MGET. `key_count` is the number of keys of the whole command.
-        """
         if self.tracking is not None:
             self.tracker.before_send(self.tracking, command, arguments, key_count)
 
     def refresh_access(self) -> bool:
         """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked.
-        Returns False if its password must be checked first; the connection is then scheduled to continue after the
-        check.
+        Returns False if its password must be checked first; the connection continues after that.
         """
         if not self.access.refresh():
             return False
@@ -202,16 +192,14 @@ class RedisClient(ClientState):
         return True
 
     def check_rights_again(self, commands: list[list[bytes]]) -> None:
-        """Raises `PermissionDenied` if the client may no longer run all these commands, which were admitted earlier."""
         if self.env.gateway.authorizer.enabled:
             for arguments in commands:
                 command = self.table.find(arguments)
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
 
     def interrupt_blocking(self) -> None:
-        """Ends the client's blocking command, if it has one, because the client has disconnected or the node is
-        stopping. If the node is stopping, the reply is nil. A disconnected client gets no reply, and its later commands
-        are dropped, as in Redis.
+        """Ends the client's blocking command, if any. If the node is stopping, the reply is nil. A disconnected client
+        gets no reply, and its later commands are dropped, as in Redis.
         """
         blocking = self.blocking
         if blocking is not None:
@@ -222,10 +210,7 @@ class RedisClient(ClientState):
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Returns whether the client may start another command now. It may not while a command that must run alone,
-        such as SELECT or EXEC, is unfinished, while its password is being checked or messages wait for that, or while
-        too many commands or bytes are in flight.
-        """
+        """Returns whether the client may start another command now."""
         limiter = self.env.limiter
         if self._running_count and (
             limiter.in_flight >= self._throttle_calls
@@ -238,9 +223,7 @@ class RedisClient(ClientState):
         return self._exclusive is None and len(self._pending) < IN_FLIGHT_MAX
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> None:
-        """Starts the client's next command, whose name is `arguments[0]`. Its reply or error comes from `take_replies`
-        later.
-        """
+        """Starts the client's next command. Its reply or error comes from `take_replies` later."""
         if self.tracking is not None:
             self.tracking.on_command(arguments[0])
         self._start(arguments, self._add_pending(now_ns, arguments))
@@ -273,9 +256,8 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _learn_kind(self) -> bool:
-        """Looks up whether the client's database is pinned, stores that in `pinned`, and returns whether the next
-        command on keys may start. The command must wait if this node does not know the database yet, or if earlier
-        commands are still running that were started for the other kind of database (pinned or sharded).
+        """Updates `pinned`, and returns whether the next command on keys may start. It must wait if this node does not
+        know the database yet, or if commands for the other kind of database are still running.
         """
         transaction = self.transaction
         name = transaction.selected or self.namespace
@@ -292,9 +274,7 @@ class RedisClient(ClientState):
         return True
 
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
-        """Fetches or creates the database of a command, and tries to start the command again after a delay. No later
-        command starts meanwhile. Raises: `DeadlineExpired`.
-        """
+        """Fetches or creates a command's database, and retries the command later. Raises: `DeadlineExpired`."""
         error = self.services.refresh_database(self, self.transaction.selected)
         now_ns = self.env.gateway.clock.monotonic_ns()
         if now_ns >= pending.begun_ns + self.env.settings.deadline_ms * NS_PER_MS:
@@ -331,16 +311,12 @@ class RedisClient(ClientState):
         return None
 
     def _on_begun(self, name: bytes, pending: PendingReply, error: object) -> None:
-        """Handles the outcome of validating and starting the Redis command `name`. If `error` is an exception, it
-        becomes the command's reply in `pending`; any other value means that the command has started.
-        """
+        """Replies with `error` if it is an exception. Any other value means that the command `name` has started."""
         if isinstance(error, (CommandError, RaftCacheError)):
             self.complete(pending, encode(on_rejected(self, name, error), self.protocol))
 
     def _begin(self, call: CommandCall, pending: PendingReply) -> Steps | None:
-        """Starts a validated command, or queues it inside MULTI. Returns a generator that the caller must run to finish
-        starting it, or None if nothing is left to do.
-        """
+        """Starts a validated command, or queues it inside MULTI. The caller must run the returned steps, if any."""
         command = call.command
         if self.transaction.open and command.in_multi != "now":
             return self._queue(call, pending)
@@ -363,9 +339,7 @@ class RedisClient(ClientState):
         return None
 
     def _start_multi_slot(self, call: CommandCall, pending: PendingReply) -> Steps:
-        """Starts a command whose keys may be in several slots, such as MGET, or a script without keys. It yields
-        between keys.
-        """
+        """Starts a command whose keys may be in several slots, such as MGET, or a script without keys."""
         if call.command.writes:
             yield from check_multi_slot_write(call, self.env.gateway.limits)
         yield from self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
@@ -376,10 +350,8 @@ class RedisClient(ClientState):
         return MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
 
     def _validate(self, command: RedisCommand[Any], arguments: list[bytes]) -> CommandCall:
-        """Checks the arguments of a command, the rights of the client's user and the node's load, and returns the
-        command with its keys.
-
-        Raises: `CommandError` or `RaftCacheError` if the command is rejected.
+        """Checks a command's arguments, the user's rights and the node's load. Raises: `CommandError` or
+        `RaftCacheError` if the command is rejected.
         """
         gateway, limiter, on_accepted = self.env.gateway, self.env.limiter, command.on_accepted
         if command.rewrite is not None:
@@ -402,15 +374,10 @@ class RedisClient(ClientState):
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:
-        """Passes the merged reply of a command on several slots, such as MGET, to the client once all slots have
-        replied.
-        """
         self.complete(pending, multi_slot.replies[0])
 
     def _maybe_run_exclusive(self) -> None:
-        """Runs the command that waits to run alone on this node, such as SELECT or EXEC, if all earlier commands of the
-        client have finished.
-        """
+        """Runs the waiting exclusive command if all earlier commands have finished."""
         call, pending = self._exclusive_call, self._exclusive
         if call is not None and pending is not None and self._running_count == 1:
             self._exclusive_call = None
@@ -423,9 +390,7 @@ class RedisClient(ClientState):
                 self._start_blocking(self, call, wait, pending)
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
-        """Runs a command that this node serves itself, such as PING or SCAN. It calls `done` with the unencoded reply
-        or error, now or later.
-        """
+        """Runs a command such as PING or SCAN on this node. `done` gets the unencoded reply or error, now or later."""
         assert call.command.serve is not None, f"{call.command.name} is a command on keys"
         try:
             reply = call.command.parser.call(call.command.serve, call.arguments, self)
@@ -442,24 +407,17 @@ class RedisClient(ClientState):
         self._reply(done, reply)
 
     def _reply_soon(self, done: Callable[[object], None], reply: object) -> None:
-        """Passes a command's `reply` to `done` in the next event-loop iteration, so that a pipeline of costly commands
-        does not stall the loop.
-        """
         self.env.loop.call_soon(partial(self._reply, done, reply))
 
     def _reply(self, done: Callable[[object], None], reply: object) -> None:
-        """Calls `done` with `reply`. A long array is first encoded in steps, over several event-loop iterations if
-        necessary.
-        """
+        """Calls `done` with `reply`. A long array is first encoded in steps."""
         if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
             self.env.pacer.run(self._encode_in_steps(reply), done)
         else:
             done(reply)
 
     def _encode_in_steps(self, reply: list[object]) -> Steps:
-        """Encodes an array reply, yields after each element, and returns the `EncodedReply`. Raises: `BatchTooLarge` if
-        it is too large.
-        """
+        """Returns the `EncodedReply` for a long array. Raises: `BatchTooLarge`."""
         parts, size = [], 0
         for each in reply:
             parts.append(encode(each, self.protocol))
@@ -471,9 +429,7 @@ class RedisClient(ClientState):
     # --- Replies ------------------------------------------------------------------------------------------------------
 
     def _add_pending(self, now_ns: int, arguments: list[bytes]) -> PendingReply:
-        """Reserves the next position in the order of replies, counts the command as in flight, and returns the pending
-        reply.
-        """
+        """Reserves the next position in the order of replies, and counts the command as in flight."""
         request_bytes = command_memory(arguments)
         pending = PendingReply(now_ns, request_bytes, arguments, self.access.permissions.user_id)
         pending.silent, self._skips_reply = self._replies_off or self._skips_reply, False
@@ -484,9 +440,7 @@ class RedisClient(ClientState):
         return pending
 
     def _complete_with_value(self, pending: PendingReply, reply: object) -> None:
-        """Encodes a command's return value or error in the client's RESP version, and stores it in `pending` as the
-        command's reply.
-        """
+        """Encodes `reply`, and completes `pending` with it."""
         self.complete(pending, encode(reply, self.protocol))
 
     def complete(self, pending: PendingReply, reply: bytes) -> None:

@@ -65,9 +65,7 @@ thousands of slots can wait for minutes.
 
 
 class Dispatcher(SenderContext):
-    """Sends the commands on keys of all Redis connections of a node to the shards' leaders, and retries them until
-    their deadline. Each write gets a sequence number in a session with its shard, so that it applies at most once.
-    """
+    """Routes, numbers and retries the slot requests of all Redis connections of a node."""
 
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         super().__init__(services, tracker)
@@ -97,8 +95,8 @@ class Dispatcher(SenderContext):
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Sends the new requests, the due retries and the waiting writes of all Redis clients to their shards, as one
-        list. It is called once per event-loop iteration, and leaves what it has no time for to the next.
+        """Sends the new requests, the due retries and the waiting writes. It is called once per event-loop iteration,
+        and leaves what it has no time for to the next.
         """
         self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
@@ -131,10 +129,7 @@ class Dispatcher(SenderContext):
             self._gateway.node.submit(requests, self)
 
     def _drop_queues_of_closed_shards(self) -> None:
-        """Removes the write queue of each shard that a split has closed, and routes its unsent writes to the new
-        shards. A write that was already sent stays in its session with the closed shard, so that a retry is applied
-        once.
-        """
+        """Removes the write queues of closed shards, and routes their unsent writes to the children."""
         for key, queue in list(self._write_queues.items()):
             if not self._gateway.routes.owns_slots(queue.shard):
                 self._due = list(queue.waiting) + self._due
@@ -143,9 +138,7 @@ class Dispatcher(SenderContext):
                 del self._write_queues[key]
 
     def _route(self, slot_requests: list[SlotRequest]) -> None:
-        """Finds the shard and namespace of each request, and sends it. A write that has no sequence number for
-        deduplication yet is queued to get one instead.
-        """
+        """Finds the shard and namespace of each request, and sends it or queues it for a sequence number."""
         name, namespace, admitted_long_ago_ns = "", 0, self._now_ns - RIGHTS_VALID_NS
         namespaces_epoch = self._gateway.routes.namespaces_epoch()
         for place, slot_request in enumerate(slot_requests):
@@ -189,9 +182,8 @@ class Dispatcher(SenderContext):
                     self._send_attempt(slot_request, slot_request.sender)
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
-        """Queues a write until it gets a sequence number, by which `shard` deduplicates its retries. Writes whose
-        replies are always small have their own queue, so that large replies, which the shard must keep, do not hold
-        them up.
+        """Queues a write for a sequence number. Writes whose replies are always small have their own queue, so that
+        large replies, which the shard must keep, do not hold them up.
         """
         queue = self._write_queues.get((shard, slot_request.small_reply))
         if queue is None:
@@ -209,9 +201,7 @@ class Dispatcher(SenderContext):
             self._fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
-        """Sends the writes that wait in `queue`, each with the next sequence number of `session` for deduplication,
-        until the session has too many in flight. Consecutive unconditional puts are sent as one request.
-        """
+        """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped."""
         bytes_max = self._gateway.limits.value_bytes_max
         group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
@@ -270,9 +260,7 @@ class Dispatcher(SenderContext):
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Receives the replies to the state-machine operations that were submitted for Redis commands or to open
-        sessions, and completes or retries the requests that they belong to. It implements `ReplySink`.
-        """
+        """Implements `ReplySink`: passes each reply to its sender, or to the write queue that opens a session."""
         for reply in replies:
             attempt: Attempt = reply.token
             owner, sender = attempt.owner, attempt.sender
@@ -290,9 +278,7 @@ class Dispatcher(SenderContext):
                 queue.record_reply_size(size)
 
     def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
-        """Handles a shard's reply to the opening of a session, which deduplicates retried writes. It gives the session
-        to `queue`, or passes the error to every write that waits there.
-        """
+        """Gives the opened session to `queue`, or the error to every write that waits there."""
         queue.opening = False
         if isinstance(reply.result, SessionResult):
             queue.session = GatewaySession(queue.shard, reply.result.session)
@@ -304,9 +290,7 @@ class Dispatcher(SenderContext):
             self.on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
-        """Gives up waiting for the response to Redis commands that were sent to a shard's leader, because the leader
-        has changed or is silent. They are handled as having an unknown outcome, and retried if time is left.
-        """
+        """Treats the outcome of an abandoned leader call as unknown."""
         self._on_call_response(
             attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not respond")
         )
@@ -430,9 +414,7 @@ def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
 
 
 def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
-    """Returns the session id and sequence number by which the shard deduplicates a write, or None if the request has no
-    session.
-    """
+    """Returns the session stamp of a write, or None if the request has no session."""
     session = slot_request.session
     if session is None:
         return None
@@ -440,8 +422,6 @@ def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
 
 
 def _release_sequence(slot_request: SlotRequest) -> None:
-    """Releases the sequence number that deduplicates a write, if the request holds one, so that the shard may forget
-    the write's result.
-    """
+    """Releases the request's sequence number, if it holds one."""
     if slot_request.session is not None:
         slot_request.session.release_sequence(slot_request)

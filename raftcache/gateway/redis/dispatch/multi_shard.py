@@ -32,7 +32,7 @@ def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredR
 def start_fanout(
     client: RedisClient, begin: Callable[[], FanoutRounds], timeout_ms: int, done: Callable[[object], None]
 ) -> None:
-    """Runs the command whose generator `begin` creates, with `timeout_ms` for each round. `done` gets the reply or error."""
+    """Runs the rounds that `begin` creates, each within `timeout_ms`. `done` gets the reply or error."""
 
     def rounds() -> FanoutRounds:
         client.env.node.require_engine()
@@ -76,10 +76,10 @@ def require_known_slots(client: RedisClient) -> None:
 
 
 def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
-    """Returns the shards that a command on a whole database, such as KEYS, covers. `namespace` is the number of the
-    database's namespace. For a standalone client that is all its shards. In cluster mode it is those of which this node
-    is the master, because cluster clients ask every master and add up. If the client's database is pinned, they know
-    only one master, so any node covers it, also one that has ceased to be the master.
+    """Returns the shards of `namespace` that a command such as KEYS covers: for a standalone client, all of them.
+
+    In cluster mode it is those of which this node is the master, because cluster clients ask every master and add up.
+    Of a pinned database they know only one master, so any node covers it, even a former master.
 
     Raises: `Unavailable` if this node does not know its shards yet.
     """
@@ -97,14 +97,12 @@ def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
 
 
 def is_transient(error: RaftCacheError) -> bool:
-    """Returns whether a request that failed with `error` may succeed if it is retried. The request must be safe to
-    repeat.
-    """
+    """Returns whether a request that is safe to repeat may succeed if it is retried after `error`."""
     return error.retryable or not error.definite or isinstance(error, (DeadlineExpired, NamespaceNotFound))
 
 
 class _RetryTransient:
-    """The `FanoutPolicy` of a Redis command, whose client does not retry by itself. It stops if the client disconnects."""
+    """The `FanoutPolicy` of a Redis command, whose client does not retry by itself. It stops at a disconnect."""
 
     def __init__(self, client: RedisClient, timeout_ms: int, done: Callable[[object], None]) -> None:
         self._client = client

@@ -32,9 +32,7 @@ by the number of keys or the size of their values. Fewer keys always fit into a 
 
 
 class _SlotPart(SlotRequest):
-    """One slot's share of a command or transaction that spans several slots, such as an MGET. It is sent to that slot's
-    leader as one atomic request.
-    """
+    """One slot's share of a `MultiSlotRequest`."""
 
     def __init__(self, parent: "MultiSlotRequest", client: ClientState, queues: SlotQueues, slot: Slot) -> None:
         super().__init__(client, queues, slot, [], LEADER_CALL_SENDER, writes=False)
@@ -43,9 +41,7 @@ class _SlotPart(SlotRequest):
         """The position of each of this part's commands among the commands of all parts."""
 
     def pack_deleted_keys(self) -> Steps:
-        """Joins the commands of this request into one DEL that is sent as a `DeleteKeys` operation, if all of them are
-        DELs of one key. There will still be a reply for each. It yields after each command.
-        """
+        """Joins the commands into one `DeleteKeys` if all are DELs of one key. Each still gets its own reply."""
         packed, joined = bytearray(), [b"DEL"]
         for arguments in self.commands:
             if arguments[0] != b"DEL":
@@ -58,22 +54,14 @@ class _SlotPart(SlotRequest):
         return None
 
     def succeed(self, replies: list[bytes]) -> None:
-        """Passes this slot's encoded replies to the request over several slots, which merges them with the others."""
         self.parent.on_part_done(self, replies)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Reports to the request over several slots that this slot has failed, with `error` as the reply of each of its
-        commands.
-        """
         self.parent.on_part_failed(self, error)
 
 
 class MultiSlotRequest:
-    """Runs Redis commands whose keys may lie in several slots. It sends one atomic request to each slot, and puts the
-    replies back into the order of the commands.
-
-    It calls `done` with itself when all slots have replied or failed.
-    """
+    """Runs commands whose keys may lie in several slots, and calls `done` when all slots have replied or failed."""
 
     def __init__(
         self,
@@ -102,10 +90,10 @@ class MultiSlotRequest:
         """Whether the request is one read such as MGET, which a sharded database may serve key by key."""
 
     def start(self, watch_versions: list[bytes] | None = None, *, is_alone: bool = False) -> Steps:
-        """Groups the commands by slot and sends each group to its leader, yielding between steps.
+        """Groups the commands by slot, and sends each group to its leader.
 
-        `watch_versions` holds the versions that a transaction's watched keys had at WATCH, which the leader compares.
-        It may be given only if all commands use one slot. `is_alone` says that it is one command outside a transaction.
+        `watch_versions` is as in `LeaderCall`, and requires that all commands use one slot. `is_alone` says that it is
+        one command outside a transaction.
         """
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
@@ -138,18 +126,14 @@ class MultiSlotRequest:
         return None
 
     def _charge(self, size: int) -> None:
-        """Adds `size` bytes, which may be negative, to the memory that is counted for this request and for its
-        client.
-        """
+        """Counts `size` more bytes of memory, or fewer if it is negative, for this request and its client."""
         self._held_bytes += size
         self._client.charge(size)
 
     def _add(
         self, parts: dict[Slot, _SlotPart], slot: Slot, command: RedisCommand[Any], arguments: list[bytes]
     ) -> None:
-        """Appends a command to the request in `parts` that will go to `slot`, creating that if necessary,
-        and reserves the position of the command's reply.
-        """
+        """Appends a command to the part for `slot`, and reserves the position of its reply."""
         part = parts.get(slot)
         if part is None:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)
@@ -162,9 +146,7 @@ class MultiSlotRequest:
         self._pieces.append(b"")
 
     def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
-        """Stores the replies of one slot, and finishes the whole request after the last slot. Replies for a
-        disconnected client are dropped, because no limit counts them.
-        """
+        """Stores one slot's replies. Those for a disconnected client are dropped, because no limit counts them."""
         if not self._client.connection.lost:
             size = 0
             for place, reply in zip(part.positions, replies, strict=False):
@@ -174,9 +156,7 @@ class MultiSlotRequest:
         self._count_part()
 
     def on_part_failed(self, part: _SlotPart, error: RaftCacheError) -> None:
-        """Stores `error` as the reply of each command of one slot, and finishes the whole request after the last slot.
-        The commands share one encoded error, so its memory is counted once.
-        """
+        """Stores `error` as the reply of each command of one slot. They share it, so its memory is counted once."""
         if self._is_divisible and isinstance(error, DatabaseKindChanged) and len(part.commands) <= IN_FLIGHT_MAX:
             self._repeat_by_key(part)
             return
@@ -228,9 +208,7 @@ class MultiSlotRequest:
 
 
 def _merge_replies(command: RedisCommand[Any], pieces: list[bytes], errors: list[bytes]) -> bytes:
-    """Returns the reply of one command from the replies for its keys (`pieces`), of which `errors` have failed. A write
-    that succeeded only for some keys gets an UNCERTAIN error.
-    """
+    """Merges the replies for a command's keys. A write that succeeded only for some keys gets UNCERTAIN."""
     if command.split is None:
         return pieces[0]
     if not errors:

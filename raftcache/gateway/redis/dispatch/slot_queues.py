@@ -35,9 +35,7 @@ MERGED_BYTES_MAX: Final = 1 << 20
 
 
 class _MergedRequest(SlotRequest):
-    """Several consecutive requests of one client for one slot, combined so that they need only one round trip and one
-    log entry.
-    """
+    """Consecutive requests of one client for one slot, which share a round trip and a log entry."""
 
     def __init__(self, queues: "SlotQueues", parts: list[SlotRequest]) -> None:
         commands = [command for part in parts for command in part.commands]
@@ -52,16 +50,13 @@ class _MergedRequest(SlotRequest):
         return True
 
     def succeed(self, replies: list[bytes]) -> None:
-        """Splits the replies of the combined request, and gives each original request those of its own commands."""
         at = 0
         for part in self._parts:
             part.succeed(replies[at : at + len(part.commands)])
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Handles the failure of a request that combines several of a client's requests. If it was refused without
-        effect, they are queued again to run one by one. Otherwise each of them fails.
-        """
+        """Requeues the parts to run one by one after a refusal without effect. Otherwise each of them fails."""
         if error.definite and not isinstance(error, DeadlineExpired):
             self.owner.requeue_unmerged(self._parts)
             return
@@ -70,9 +65,7 @@ class _MergedRequest(SlotRequest):
 
 
 class SlotQueues(RequestOwner):
-    """The per-slot queues of one Redis connection. They pass one request per slot at a time to the dispatcher, so that
-    the commands on a slot take effect in order.
-    """
+    """The queues of one connection, which pass one request per slot at a time to the dispatcher."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
@@ -107,26 +100,17 @@ class SlotQueues(RequestOwner):
             self._start(request)
 
     def requeue_unmerged(self, requests: list[SlotRequest]) -> None:
-        """Puts `requests` at the head of their slot's queue, to be sent one by one. They are the parts of a merged
-        request that was refused.
-        """
         for request in reversed(requests):
             request.unmergeable = True
             self._waiting.setdefault(request.slot, deque()).appendleft(request)
 
     def time_out_overflow(self) -> None:
-        """Marks the requests that wait because too many are in flight as timed out. It is called when another request
-        has reached its deadline; otherwise a command on many slots would wait for many deadlines in a row.
-        """
         for request in reversed(self._overflow):
             if request.timed_out:
                 break
             request.timed_out = True
 
     def on_finished(self, slot: Slot) -> None:
-        """Notes that the current request of `slot` has succeeded or failed, and sends the requests that waited behind
-        it, merged if possible.
-        """
         if len(self._busy) > IN_FLIGHT_MAX:
             self._dispatcher.send(self._overflow.popleft())
         self._busy.remove(slot)
@@ -151,9 +135,7 @@ class SlotQueues(RequestOwner):
         self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
 
     def _start(self, request: SlotRequest) -> None:
-        """Marks the request's slot as busy and sends the request, or holds it back if the connection already has
-        `IN_FLIGHT_MAX` requests in flight.
-        """
+        """Marks the request's slot as busy, and sends the request or adds it to `_overflow`."""
         self._busy.add(request.slot)
         if len(self._busy) > IN_FLIGHT_MAX:
             self._overflow.append(request)

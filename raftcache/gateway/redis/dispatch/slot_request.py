@@ -20,9 +20,7 @@ from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 
 
 class GatewaySession:
-    """The Redis server's side of a write session in one shard. It gives each write a sequence number, by which the
-    shard recognises a retry and applies the write only once.
-    """
+    """The Redis server's side of a session with one shard."""
 
     def __init__(self, shard: ShardId, number: int) -> None:
         self.shard = shard
@@ -36,17 +34,13 @@ class GatewaySession:
         """The sequence numbers above `first_unacked` that have been released."""
 
     def assign_sequence(self, request: "SlotRequest") -> None:
-        """Gives the write `request` the session's next sequence number, by which the shard recognises its retries, and
-        counts its bytes as in flight. Merged puts take a number each.
-        """
+        """Gives a write the next sequence number, and counts its bytes as in flight. Merged puts take one each."""
         request.session, request.sequence = self, self.next_sequence
         self.next_sequence += request.sender.sequence_count()
         self.in_flight_bytes += request.size
 
     def release_sequence(self, request: "SlotRequest") -> None:
-        """Releases the sequence number of a write that will not be retried again. If possible it advances
-        `first_unacked`, the number below which the shard may forget the results that it keeps for retries.
-        """
+        """Releases the sequence number of a write that will not be retried, so the shard may forget its result."""
         sequence, request.session = request.sequence, None
         self.in_flight_bytes -= request.size
         count = request.sender.sequence_count()
@@ -61,8 +55,7 @@ class GatewaySession:
 
 
 class RequestOwner:
-    """The interface by which the sender of Redis requests tells a connection's queues that a request has finished or
-    timed out, so that they can start or fail the next. `SlotQueues` implements it.
+    """The side of a connection's `SlotQueues` that the dispatcher uses.
 
     It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
     """
@@ -76,18 +69,16 @@ class RequestOwner:
         raise NotImplementedError
 
     def time_out_overflow(self) -> None:
-        """Notes that one request of the connection has reached its deadline. The requests that are held back because
-        too many are in flight then fail too, instead of each waiting for its own deadline.
+        """Fails the requests that are held back because too many are in flight. It is called when another request has
+        timed out, so that a command on many slots does not wait for many deadlines in a row.
         """
         raise NotImplementedError
 
 
 class SlotRequest:
-    """One or more Redis commands of one client on one slot, which take effect atomically, with the state of their
-    delivery.
+    """Commands of one client on one slot that take effect atomically, with the state of their delivery.
 
-    Subclasses define where the replies go. The client's namespace and protocol do not change while the request is in
-    flight.
+    Subclasses define where the replies go. The client's namespace and protocol do not change while it is in flight.
     """
 
     def __init__(
@@ -115,9 +106,7 @@ class SlotRequest:
         self.unmergeable = False
         """Whether the request must be sent by itself, and not merged with other requests for its slot."""
         self.timed_out = False
-        """Whether the request must fail without being sent, because another request of its client has reached its
-        deadline.
-        """
+        """Whether the request must fail unsent, because another request of its client has timed out."""
 
         # The dispatcher and the sender set these.
         self.begun_ns = 0

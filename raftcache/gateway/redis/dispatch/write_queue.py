@@ -28,7 +28,7 @@ other writes wait in the queue, where they can still be refused without effect.
 
 
 class WriteQueue:
-    """The queue of writes to one shard that wait for a sequence number of the session that deduplicates them."""
+    """The writes to one shard that wait for a sequence number."""
 
     def __init__(self, shard: ShardId, limits: LimitsSection) -> None:
         self.shard = shard
@@ -49,9 +49,7 @@ class WriteQueue:
             self.waiting.append(request)
 
     def pop_next(self, session: GatewaySession) -> SlotRequest | None:
-        """Removes the oldest waiting write, gives it the next sequence number of `session` for deduplication, and
-        returns it. Returns None if no write waits, or the session has too many writes or bytes in flight.
-        """
+        """Removes the oldest write and numbers it. Returns None if none waits, or `session` has too much in flight."""
         unacknowledged, limits = session.next_sequence - session.first_unacked, self._limits
         if (
             not self.waiting
@@ -65,13 +63,9 @@ class WriteQueue:
         return request
 
     def record_reply_size(self, size: int) -> None:
-        """Updates the expected size of a write's reply with one of `size` bytes. The estimate limits the writes in
-        flight, because the shard keeps their replies for retries. It rises at once, and decays over about a hundred
-        small replies.
-        """
+        """Updates the expected bytes of a reply, which rise at once and decay over about 100 small replies."""
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 
 def _begun_ns(request: SlotRequest) -> int:
-    """Returns the monotonic time at which the request was first dispatched, by which waiting writes are sorted."""
     return request.begun_ns
