@@ -53,9 +53,7 @@ responses of the quick ones before them.
 
 
 class CallBatch:
-    """Leader calls (lists of Redis commands that run atomically) on one slot and namespace that run one after the other
-    on a shared view, and take effect by one commit. A call that cannot write is a batch by itself.
-    """
+    """Leader calls on one slot and namespace that commit together. A call that cannot write is a batch by itself."""
 
     def __init__(self, first: LeaderCall, queue: deque[RunningCall], *, holds_slot: bool = True) -> None:
         """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is the oldest of them."""
@@ -110,9 +108,7 @@ class CallBatch:
         return view
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
-        """Returns whether the finished calls should commit now, because the batch has reached a limit on its memory,
-        its keys or its time. A batch without a finished call is never full.
-        """
+        """Returns whether the batch has a finished call, and has reached its limit on memory, keys or time."""
         return bool(self.finished) and (
             self._held_bytes >= BATCH_BYTES
             or len(view.stored) + len(view.changed) + self._changed_pages >= BATCH_KEYS
@@ -143,9 +139,8 @@ class CallBatch:
         self.finished, self.view, self._preparation = [], None, None
 
     def prepare_commit(self, view: BatchView, budget: TimeBudget) -> bool:
-        """Encodes the collection pages that the finished calls have changed, until the time `budget` is spent. Returns
-        True once `final_operation` can do the rest without stalling the event loop, and False if it must be called
-        again. No further call may run in this batch afterwards.
+        """Encodes changed pages until `budget` is spent. Returns True once `final_operation` can do the rest without
+        stalling the event loop. No further call may run in this batch afterwards.
         """
         if self._changed_pages <= ENCODED_AT_ONCE_MAX:
             return True
@@ -170,9 +165,7 @@ class CallBatch:
     def commit_of(
         self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool, key_set: bytes = b""
     ) -> OptimisticCommit:
-        """Returns the commit that applies `changes` on two conditions: the keys in `seen` still have their version
-        tags, and the namespace's key set tag, which changes when a key is created or removed, still begins with
-        `key_set`.
+        """Returns the commit of `changes`, on the conditions `seen` and `key_set` that `BatchView` describes.
 
         With `stamped`, it also carries the session stamp and the response of each finished call. If no change adds
         data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
@@ -187,9 +180,7 @@ class CallBatch:
         return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace, key_set)
 
     def refusal_commit(self, refusal: RaftCacheError) -> OptimisticCommit:
-        """Finishes the batch's only call with `refusal` as its response, and returns the commit that carries that
-        response and changes nothing.
-        """
+        """Finishes the batch's only call with `refusal`, and returns the commit that stores just that response."""
         text = error_text(refusal).encode("utf-8", "surrogateescape")
         self.unfinished[0].response = LEADER_RESULT.encode(LeaderResult([], [], text))
         self.finish_call()

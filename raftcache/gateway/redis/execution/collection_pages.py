@@ -14,15 +14,10 @@ from raftcache.statemachine.operations import KeyEntry
 
 
 class CollectionPages(PageSource):
-    """Reads the stored pages of one version of a collection from the leader's state machine, for one `LeaderCall` (a
-    list of Redis commands that run atomically). It counts the cost of reading and changing pages in that call's
-    `CostMeter`.
-    """
+    """Reads the stored pages of one version of a collection, and counts their cost in a leader call's `CostMeter`."""
 
     def __init__(self, reader: LeaderReader, call: LeaderCall, meter: CostMeter, stored: KeyEntry | None) -> None:
-        """Prepares to read the pages of a collection. `stored` is its key's entry as `reader` has returned it, or None
-        for a new collection, which has no stored pages.
-        """
+        """`stored` is the key's entry as `reader` has returned it, or None for a new collection."""
         self.stored = stored
         self._reader = reader
         self._call = call
@@ -30,10 +25,8 @@ class CollectionPages(PageSource):
         self._prefix = b""
 
     def read_page(self, number: int) -> bytes:
-        """Returns the stored page with this number.
-
-        Raises: `CollectionChanged` if the collection has changed; another
-        `RaftCacheError` beyond a limit, or if this node no longer leads.
+        """Returns a stored page. Raises: `CollectionChanged`; another `RaftCacheError` beyond a limit, or if this node
+        no longer leads.
         """
         stored = self.stored
         assert stored is not None, f"a new collection has no page {number}"
@@ -45,11 +38,7 @@ class CollectionPages(PageSource):
         return page
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page that stays in memory against the memory limits of the running commands. The page has about
-        `size` bytes, and `items` is the number of its items.
-
-        Raises: `BatchTooLarge` if the commands have read too much; `Overloaded` if other requests need the memory.
-        """
+        """Counts a page of about `size` bytes that stays in memory. Raises: `BatchTooLarge`, `Overloaded`."""
         self._meter.count_kept_page(size, items)
 
     def count_changed_page(self) -> None:

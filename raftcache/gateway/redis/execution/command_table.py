@@ -37,9 +37,7 @@ Translation = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOperation
 """The functions `build` and `reply` of a `NativeOp`, for a command whose parameters have the types `Ts`."""
 
 STEP_ARGUMENTS_MAX: Final = 10_000
-"""The maximum number of arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a
-function.
-"""
+"""The most arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a function."""
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
 """The placeholder that the client's node uses as the slot of every key of a pinned database. The real slot changes with
@@ -93,9 +91,8 @@ class Needs(Enum):
 
 @dataclass(slots=True)
 class NativeOp:
-    """The fast path of a Redis command: how to translate it into one operation of the state machine, such as `Put`, and
-    that operation's result into the Redis reply. It has the same effect as the command's general implementation, and is
-    used when the command is alone in its request.
+    """The fast path of a command: its translation into one operation, such as `Put`, and of the result into the reply.
+    It has the same effect as `run`, and is used when the command is alone in its request.
     """
 
     parser: CommandParser
@@ -160,10 +157,8 @@ class Wait:
 class RedisCommand(Generic[AnyClient]):
     """The definition of one Redis command: how to validate it, find its keys and run it.
 
-    Name, arity, flags and key positions are as COMMAND INFO shows them. A command on keys has `run`, which executes at
-    the leader of its slot. Any other command has `serve`, which executes on the client's node.
-
-    Every function gets the parameters that `syntax` declares, and is called through `parser`.
+    Name, arity, flags and key positions are as COMMAND INFO shows them. Every function gets the parameters that
+    `syntax` declares, and is called through `parser`.
     """
 
     def __init__(
@@ -214,7 +209,7 @@ class RedisCommand(Generic[AnyClient]):
         self._reads_if: Callable[..., bool] | None = reads_if
         self._reads_any_key_if: Callable[..., bool] | None = reads_any_key_if
         self.run: Callable[..., object] | None = run
-        """Executes the command on the keys of one slot, and returns its reply."""
+        """Executes the command at the leader of its slot, and returns its reply."""
         self.waits: Callable[..., Wait | None] | None = waits
         """For a blocking command, a function that returns its timeout and wake-up condition, or None if the given
         arguments do not block. It raises the same `CommandError` for invalid arguments as `run`.
@@ -246,9 +241,7 @@ class RedisCommand(Generic[AnyClient]):
         self.while_subscribed = while_subscribed
         """Whether a RESP2 client may send the command while it has subscriptions."""
         self.paced = paced or split is not None
-        """Whether the command is checked and run a few arguments at a time, so that it may have more than
-        `STEP_ARGUMENTS_MAX`.
-        """
+        """Whether the command handles a few arguments at a time, so that it may exceed `STEP_ARGUMENTS_MAX`."""
         self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
         """The most arguments of a command that is not `paced`. One that is declared as `bulk`, such as SADD, may have
         more than others, because it has few keys and runs in steps.
@@ -256,9 +249,7 @@ class RedisCommand(Generic[AnyClient]):
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
-        """Returns the keys among the command's arguments. Raises: `CommandError` if the arguments that locate them are
-        invalid.
-        """
+        """Returns the command's keys. Raises: `CommandError` if the arguments that locate them are invalid."""
         return self.parser.keys(arguments) if self._find_keys is None else self.parser.call(self._find_keys, arguments)
 
     def reads_its_keys(self, arguments: list[bytes]) -> bool:
@@ -279,10 +270,8 @@ class RedisCommand(Generic[AnyClient]):
             return True
 
     def checked_keys(self, arguments: list[bytes], limits: LimitsSection) -> list[bytes]:
-        """Checks the arguments against the limits, and returns the keys among them. Checking first ensures that no
-        command fails half done.
-
-        Raises: `CommandError`, `InvalidRequest`.
+        """Checks the arguments against the limits, so that no command fails half done, and returns the keys. Raises:
+        `CommandError`, `InvalidRequest`.
         """
         if len(arguments) > self.arguments_max:
             raise refusal(f"ERR '{self.name}' may have at most {self.arguments_max} arguments: split it")
@@ -345,8 +334,7 @@ class CommandTable:
         return command
 
     def run(self, view: SlotView, arguments: list[bytes]) -> object:
-        """Looks up and runs a Redis command on `view`, the in-memory copy of one slot's keys, and returns its reply. An
-        error that Redis would give too is returned as a `CommandError`.
+        """Runs a command on `view`, and returns its reply. An error that Redis would give too is returned, not raised.
 
         Raises: `RaftCacheError` for a refusal that Redis does not have, after which the view must not be committed.
         """
@@ -382,15 +370,13 @@ def _unknown_command(arguments: list[bytes]) -> CommandError:
 
 @dataclass(slots=True)
 class CommandCall:
-    """One invocation of a Redis command: its definition, its validated arguments with the name first, and the keys
-    among them.
-    """
+    """One invocation of a command. Its `arguments` are validated, and begin with its name."""
 
     command: RedisCommand[Any]
     arguments: list[bytes]
     keys: list[bytes]
     pinned: bool = False
-    """Whether the command is for a pinned database, which keeps all its keys in one slot."""
+    """Whether the command is for a pinned database."""
 
     def slot_of(self, key: bytes) -> Slot:
         """Returns the slot of one of the command's keys, which is `WHOLE_DATABASE` in a pinned database."""

@@ -76,12 +76,7 @@ LATCH_NS: Final[int] = 1250 * NS_PER_MS
 
 
 class LeaderExecutor:
-    """Runs the Redis transactions, scripts and other commands that are more than one operation of the state machine,
-    for the shards that this node leads.
-
-    It runs all lists of commands (`LeaderCall`s) that wait for a slot in memory, and proposes their changes as one
-    commit that applies only if the keys which they read are unchanged. After a conflict it runs them again.
-    """
+    """Runs the leader calls for the shards that this node leads."""
 
     def __init__(
         self,
@@ -92,11 +87,8 @@ class LeaderExecutor:
         on_bug: Callable[[Exception], None],
         turn_ns: int,
     ) -> None:
-        """Creates the idle executor of the Redis transactions and scripts that reach this node as a shard's leader. It
-        can run the commands in `table`.
-
-        It calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
-        nanoseconds at most, and afterwards `submit`.
+        """The executor calls `schedule` when it has work. The owner must then call `turn`, which works for about
+        `turn_ns` at most, and afterwards `submit`.
         """
         self._budget = TimeBudget(gateway.clock, turn_ns)
         self._gateway = gateway
@@ -105,9 +97,7 @@ class LeaderExecutor:
         self._schedule = schedule
         self._on_bug = on_bug
         self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
-        """A callback that gets the shard, the namespace and the keys to which each successful commit has
-        given values.
-        """
+        """Called after each successful commit with the shard, the namespace and the keys that got new values."""
         self._queues: dict[tuple[int, int, int], deque[RunningCall]] = {}
         """The calls that wait for a batch, by shard, slot and namespace. A queue exists, perhaps empty,
         for as long as it has a batch in progress.
@@ -118,9 +108,7 @@ class LeaderExecutor:
         """The bytes of the responses that this event-loop iteration has produced or sent."""
 
     def on_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
-        """Accepts an encoded list of Redis commands on one slot (a `LeaderCall`), which some node has sent to this node
-        as the slot's leader. `done` later gets the encoded replies (a `LeaderResult`), or an error.
-        """
+        """Accepts an encoded `LeaderCall`. `done` later gets the encoded `LeaderResult`, or an error."""
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             done(Overloaded("requests in flight have reached their memory limit at the leader"))
@@ -142,9 +130,7 @@ class LeaderExecutor:
         queue.append(run)
 
     def turn(self) -> None:
-        """Advances each batch of transactions, scripts and commands that is not waiting, for as long as this event-loop
-        iteration has time.
-        """
+        """Advances the batches that are due, for as long as this event-loop iteration has time."""
         due, self._due = self._due, []
         self._turn_bytes = 0
         self._budget.restart()
@@ -156,17 +142,13 @@ class LeaderExecutor:
             self._advance(batch)
 
     def submit(self) -> None:
-        """Submits the commits and reads that the batches have made since the last call to the node, as one list, so
-        that they share log entries and read rounds.
-        """
+        """Submits the batches' new commits and reads as one list, so that they share log entries and read rounds."""
         if self._requests:
             requests, self._requests = self._requests, []
             self._gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Receives the replies to the commits and reads of batches, which continue in the next event-loop iteration. It
-        implements `ReplySink`.
-        """
+        """Implements `ReplySink`. The batches continue in the next event-loop iteration."""
         for reply in replies:
             batch: CallBatch = reply.token
             batch.reply = reply
@@ -182,9 +164,7 @@ class LeaderExecutor:
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues a commit or a read of `batch` for this node's replica of the shard, with the earliest deadline and the
-        oldest list of namespaces among the batch's calls.
-        """
+        """Queues `operation` for the local replica, with the calls' earliest deadline and oldest namespace epoch."""
         request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, local_only=True, latch=batch.latch)
         for run in batch.calls():
             request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
@@ -207,8 +187,7 @@ class LeaderExecutor:
             self._fail(batch, RaftCacheError(BUG))
 
     def _run_batch(self, batch: CallBatch) -> None:
-        """Runs the unfinished calls of a batch, until one must wait. When all have run or the batch is full, it
-        requests their commit, or responds if they need none. A call that cannot write first requests a read index.
+        """Runs the calls of a batch until one must wait, and after the last one requests their commit or responds.
 
         Raises: `RaftCacheError` if this node does not lead the shard, or the commit exceeds a limit.
         """
@@ -256,12 +235,10 @@ class LeaderExecutor:
         self._request(batch, operation)
 
     def _run_call(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> bool:
-        """Runs the remaining commands of `run`, the first unfinished call of `batch`, on top of the view `shared`.
+        """Continues `run`, the first unfinished call of `batch`. Returns True when it has finished or was left for the
+        next batch, and False if the batch will continue later.
 
-        Returns True when the call has finished, or was left for the next batch. Returns False if the batch will
-        continue later, because a command replies asynchronously or the time budget is spent.
-
-        Raises: `RaftCacheError` if the call is refused, or has reached its deadline; `Mispredicted` if it must begin
+        Raises: `RaftCacheError` if the call is refused or has reached its deadline; `Mispredicted` if it must begin
         again.
         """
         if run.failure is not None:
@@ -299,9 +276,7 @@ class LeaderExecutor:
         return True
 
     def _run_steps(self, run: RunningCall, steps: Steps) -> bool:
-        """Continues the generator `steps` of a long command of `run` until it ends or the time budget is spent. Returns
-        whether it has ended, and its reply was added to `run`.
-        """
+        """Continues a long command until it ends or the time budget is spent. Returns whether it has ended."""
         reply: object
         try:
             next(steps)
@@ -318,9 +293,7 @@ class LeaderExecutor:
         return True
 
     def _on_deferred_reply(self, batch: CallBatch, run: RunningCall, reply: object) -> None:
-        """Records the reply of a command of `run` that finished asynchronously, such as a script, and continues the
-        batch.
-        """
+        """Records the deferred reply of a command of `run`, and continues the batch."""
         if isinstance(reply, RaftCacheError):
             run.failure = reply
         elif reply is not NOT_RUN:
@@ -365,12 +338,7 @@ class LeaderExecutor:
         return False
 
     def _on_conflict(self, batch: CallBatch, keys: set[bytes]) -> None:
-        """Arranges for the calls of `batch` to run again, because another write has changed one of the `keys` that they
-        have read. A read-only call that has run outside its slot's queue now joins that queue. Any other batch first
-        takes a latch, which delays conflicting writes.
-
-        Raises: `Contended` if the batch has had too many conflicts.
-        """
+        """Makes `batch` run again after a conflict on one of `keys`. Raises: `Contended` after too many conflicts."""
         batch.discard_run()
         if not batch.holds_slot:
             self._enqueue(batch.unfinished.popleft())
@@ -416,9 +384,7 @@ class LeaderExecutor:
         self._end(batch)
 
     def _end(self, batch: CallBatch) -> None:
-        """Ends a batch: releases the latch with which it has delayed other writes after a conflict, and starts the next
-        batch of its slot if calls are waiting.
-        """
+        """Releases the batch's latch, and starts the next batch of its slot if calls are waiting."""
         if batch.latch is not None:
             batch.latch.deadline_ns = 0
         if batch.queue:

@@ -48,9 +48,7 @@ class KeyRights:
         return ""
 
     def forbidden_on_channel(self, channel: bytes) -> str:
-        """Returns "" if the user may publish to `channel`. Otherwise it returns the missing right, as words that
-        complete "user NAME may not ...".
-        """
+        """Returns "" if the user may publish to `channel`, or else the missing right as `forbidden_on_keys` does."""
         if channel.startswith(KEYSPACE_PREFIX):
             return "publish to the channels of keyspace events, which no user may"
         return "" if self.publishable.contains(channel) else "publish to this channel"
@@ -63,10 +61,7 @@ class KeyRights:
 
 
 def decode_key_rights(data: bytes) -> KeyRights:
-    """Parses what `KeyRights.encode` has made. Empty `data` gives rights that allow nothing.
-
-    Raises: `MalformedBytes`.
-    """
+    """Parses the result of `KeyRights.encode`. Empty `data` allows nothing. Raises: `MalformedBytes`."""
     user, namespace, readable, writable, publishable = KEY_RIGHTS.decode(data) if data else ("", "", [], [], [])
     return KeyRights(
         user,

@@ -33,13 +33,11 @@ class LeaderCall:
     """
     commands: list[list[bytes]]
     sender: int
-    """A number that identifies the client's connection. The leader runs the scripts of different connections in
-    turn.
-    """
+    """A number that identifies the client's connection. The scripts of different connections take turns."""
     user: U32 = 0
     """The id of the client's user. The scripts of different users run in different processes."""
     rights: bytes = b""
-    """The encoded `KeyRights` against which the commands of scripts are checked. Without them, scripts can use no key."""
+    """The encoded `KeyRights` for the commands of scripts. Without them, scripts can use no key."""
     timeout_ns: int = 0
     """The time that was left when the call was sent. It travels in place of `deadline_ns`, because clocks differ."""
     deadline_ns: Local[int] = 0
@@ -47,25 +45,19 @@ class LeaderCall:
 
 @dataclass(slots=True)
 class LeaderResult:
-    """The result of running the commands of one slot at its leader: their replies, or the reason why all were
-    refused.
-    """
+    """The replies to the commands of a leader call, or the reason why all were refused."""
 
     replies: list[bytes]
     """The encoded replies of the commands that ran."""
     messages: list[bytes]
     """The pub/sub messages of the call's scripts. The node that sent the call publishes them."""
     refusal: bytes = b""
-    """If not empty, the text of an error reply for the whole call. No attempt of the call has had an effect, and none
-    will.
-    """
+    """If not empty, the text of an error for the whole call. No attempt has had an effect, and none will."""
     hits: int = 0
     """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
     forbidden: str = ""
-    """The missing right, in words, if a command of a script was refused, and otherwise "". The client's node writes it
-    to the audit log.
-    """
+    """The missing right, in words, if a script's command was refused. The client's node adds it to the audit log."""
     wait_hint: list[bytes] | None = None
     """What the client's node needs to repeat a blocking read such as XREAD that has found nothing: the shard's revision
     in decimal, followed by replacements for the command's last arguments. It is None for other commands.

@@ -43,20 +43,16 @@ COPIED_BYTES_MAX: Final = 1 << 30
 overwritten later. Producing that much takes about half a second, during which the slot's other calls wait.
 """
 SHORT_REPLY_BYTES_MAX: Final = 256
-"""A reply of up to this size is never replaced by an error for being too large, because the error would be no
-shorter.
-"""
+"""A reply of up to this size is never replaced by an error for being too large, which would be no shorter."""
 
 
 class CostMeter:
-    """Counts the bytes that one leader call reads, writes and returns, and enforces the limits on them. A leader call
-    is a list of Redis commands on one slot that its leader runs atomically.
+    """Counts and limits the bytes that one leader call reads, writes and returns. Its memory is counted in
+    `Gateway.in_flight` until `close` is called.
 
-    The call's memory is counted in `Gateway.in_flight` until `close` is called.
-
-    `count_read`, `count_write` and `encode` raise `BatchTooLarge` if the call exceeds a per-call limit. They raise
-    `Overloaded` if the call is large and other requests already hold half of `limits.in_flight_bytes_max`, because the
-    other half is kept for small requests.
+    `count_read`, `count_write`, `count_kept_page` and `encode` raise `BatchTooLarge` if the call exceeds a per-call
+    limit. They raise `Overloaded` if the call is large and other requests already hold half of
+    `limits.in_flight_bytes_max`, because the other half is kept for small requests.
     """
 
     def __init__(self, gateway: Gateway, request_bytes: int) -> None:
@@ -75,18 +71,13 @@ class CostMeter:
         gateway.in_flight.bytes += request_bytes
 
     def count_read(self, size: int) -> None:
-        """Counts `size` bytes that were read from the shard. Call it before keeping them. Raises: `BatchTooLarge` or
-        `Overloaded` beyond a limit.
-        """
+        """Counts `size` bytes that were read from the shard. Call it before keeping them."""
         self._read_bytes += size
         check_reply_bytes(self._read_bytes, self._gateway.limits.batch_reply_bytes_max)
         self._reserve_memory()
 
     def count_write(self, size: int, *, replaced: int) -> None:
-        """Counts `size` bytes that the commands write, in place of `replaced` bytes that were counted earlier.
-
-        Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
-        """
+        """Counts `size` bytes that the commands write, in place of `replaced` bytes that were counted earlier."""
         self._written_bytes += size - replaced
         if self._written_bytes > (bytes_max := self._gateway.limits.transaction_bytes_max):
             raise BatchTooLarge(
@@ -110,15 +101,11 @@ class CostMeter:
         self._read_bytes -= size
 
     def count_page_read(self, size: int) -> None:
-        """Counts the work of reading a collection's page of `size` bytes, which is not kept. Raises: `BatchTooLarge` if
-        the commands have done too much work.
-        """
+        """Counts the work of reading a page of `size` bytes, which is not kept. Raises: `BatchTooLarge`."""
         self._count_copy(PAGE_READ_COST_BYTES + size)
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a collection's page of `size` bytes with that many `items`, which stays in memory both as it is stored
-        and decoded. Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
-        """
+        """Counts a page of `size` bytes that stays in memory, both as it is stored and as decoded `items`."""
         self._decoded_bytes += size + KEPT_ITEM_BYTES * items
         self.count_read(size)
 
@@ -132,12 +119,7 @@ class CostMeter:
             )
 
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
-        """Counts the size of a reply, and returns the reply encoded in RESP version `protocol`.
-
-        `kept` is true for a reply that is held for the client, and false for one that only a script sees.
-
-        Raises: `BatchTooLarge` or `Overloaded` beyond a limit, before anything is encoded.
-        """
+        """Counts the size of a reply, and only then encodes it. A reply that only a script sees is not `kept`."""
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.limits.batch_reply_bytes_max)
         self._count_copy(size)
@@ -153,15 +135,11 @@ class CostMeter:
         self._set_held_bytes(self._request_bytes)
 
     def close(self) -> None:
-        """Stops counting the memory of a finished list of Redis commands against the node's limit on bytes in
-        flight.
-        """
+        """Stops counting the call's memory as in flight."""
         self._set_held_bytes(0)
 
     def _count_copy(self, size: int) -> None:
-        """Adds `size` to the bytes of values and replies that the Redis commands have produced, which bounds their CPU
-        time. Raises: `BatchTooLarge` if the total exceeds `COPIED_BYTES_MAX`.
-        """
+        """Counts `size` bytes of work, which bounds the CPU time. Raises: `BatchTooLarge` past `COPIED_BYTES_MAX`."""
         self._copied_bytes += size
         if self._copied_bytes > COPIED_BYTES_MAX:
             raise BatchTooLarge(
@@ -169,9 +147,7 @@ class CostMeter:
             )
 
     def _reserve_memory(self) -> None:
-        """Counts the memory that the running Redis commands now hold against the node's limit on bytes in flight.
-        Raises: `Overloaded` if they are large and other requests hold half of that limit.
-        """
+        """Counts the memory that the call now holds as in flight. Raises: `Overloaded`."""
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         size += self._decoded_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
@@ -180,9 +156,6 @@ class CostMeter:
         self._set_held_bytes(size)
 
     def _set_held_bytes(self, size: int) -> None:
-        """Sets the memory that the running Redis commands hold to `size` bytes, and adjusts the node's total of bytes
-        in flight by the difference.
-        """
         self._gateway.in_flight.bytes += size - self.held_bytes
         self.held_bytes = size
 
@@ -195,10 +168,8 @@ class RedisReplyLimit:
         self._size = 0
 
     def fit(self, part: bytes, *, wrote: bool) -> bytes:
-        """Counts the encoded `part` and returns it, or returns an encoded error if it does not fit. Short parts always
-        fit.
-
-        `wrote` says that the part's command has taken effect; the error then does not claim that nothing happened.
+        """Counts and returns the encoded `part`, or returns an encoded error if it is not short and does not fit. If
+        its command `wrote`, the error does not claim that nothing happened.
         """
         if len(part) <= SHORT_REPLY_BYTES_MAX:
             return part
@@ -210,9 +181,7 @@ class RedisReplyLimit:
 
 
 def check_reply_bytes(size: int, bytes_max: int) -> None:
-    """Raises `BatchTooLarge` if `size` bytes of values or replies exceed `bytes_max`, the value of
-    `limits.batch_reply_bytes_max`.
-    """
+    """Raises `BatchTooLarge` if `size` exceeds `bytes_max`, the value of `limits.batch_reply_bytes_max`."""
     if size > bytes_max:
         raise BatchTooLarge(
             f"the command reads or returns {size} bytes or more; limits.batch_reply_bytes_max allows {bytes_max}"
@@ -220,9 +189,7 @@ def check_reply_bytes(size: int, bytes_max: int) -> None:
 
 
 def check_call_size(*, keys: int = 0, arguments: int = 0) -> None:
-    """Raises `BatchTooLarge` if the commands that run together on one slot have too many distinct keys or too many
-    arguments.
-    """
+    """Raises `BatchTooLarge` if a leader call has too many distinct keys or too many arguments."""
     if keys > CALL_KEYS_MAX:
         raise BatchTooLarge(
             f"a command, script or transaction may use at most {CALL_KEYS_MAX} keys of a pinned database, or of one slot of a "

@@ -45,9 +45,7 @@ class Lookahead:
         together, because the scripts sent after an abandoned one are not run.
         """
         self.transcripts: deque[tuple[list[bytes], Transcript | None]] = deque()
-        """The arguments of the next scripts in order, each with its transcript, or with None if its speculative run was
-        given up.
-        """
+        """The arguments of the next scripts in order, each with its transcript, or None if its run was abandoned."""
         self._calls = deque(calls)
 
     def commands_from(self, call: LeaderCall, position: int, most: int) -> list[tuple[list[bytes], int]]:

@@ -36,10 +36,7 @@ def arguments_at_once(arguments: list[bytes], key_step: int) -> int:
 
 
 class Pacer:
-    """Spreads long work of the Redis server over several event-loop iterations, so that it does not stall other
-    clients. The work is written as generators (`Steps`) that yield wherever they may pause, and all share a limited
-    time per iteration.
-    """
+    """Runs `Steps` over several event-loop iterations. All of them share one time budget per iteration."""
 
     def __init__(
         self,
@@ -52,11 +49,7 @@ class Pacer:
         self._on_bug = on_bug
 
     def run(self, steps: Steps, done: Callable[[object], None]) -> None:
-        """Runs the generator `steps` to its end, over several event-loop iterations if necessary.
-
-        It then calls `done` with the return value, or with the `CommandError` or `RaftCacheError` that the generator
-        raised.
-        """
+        """Runs `steps` to its end, and calls `done` with its result, or its `CommandError` or `RaftCacheError`."""
         result: object
         try:
             while not self._budget.spent():
@@ -74,9 +67,7 @@ class Pacer:
         done(result)
 
     def start(self, steps: Steps) -> None:
-        """Runs the generator `steps` to its end, over several event-loop iterations if necessary, and discards its
-        result or error.
-        """
+        """Runs `steps` to its end, and discards its result or error."""
         self.run(steps, _ignore)
 
     def deferred_reply(self, steps: Steps) -> DeferredReply:
@@ -84,9 +75,7 @@ class Pacer:
         return DeferredReply(partial(self.run, steps))
 
     def call(self, step: Callable[[], None]) -> None:
-        """Calls the slow function `step` now if this event-loop iteration has time left, and otherwise in a later
-        one.
-        """
+        """Calls the slow function `step` now if the time budget allows it, and otherwise in a later iteration."""
         if self._budget.spent():
             self._budget.defer(step)
         else:
@@ -94,9 +83,7 @@ class Pacer:
 
 
 def array_in_steps(replies: list[bytes]) -> Steps:
-    """Joins encoded replies into an `EncodedReply` array, and yields after every few. Joining 200,000 at once would
-    take 50 ms.
-    """
+    """Joins encoded replies into an `EncodedReply` array. Joining 200,000 at once would take 50 ms."""
     data = BytesIO()
     data.write(b"*%d\r\n" % len(replies))
     for at in range(0, len(replies), AT_ONCE_MAX):
@@ -106,9 +93,7 @@ def array_in_steps(replies: list[bytes]) -> Steps:
 
 
 def clear_in_steps(items: list[Any]) -> Steps:
-    """Empties `items` a few at a time, and yields in between so that the event loop can serve other clients. Freeing
-    200,000 queued commands at once would take 100 ms.
-    """
+    """Empties `items` a few at a time. Freeing 200,000 queued commands at once would take 100 ms."""
     while items:
         del items[-AT_ONCE_MAX:]
         yield

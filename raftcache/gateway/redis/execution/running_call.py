@@ -18,17 +18,13 @@ CALL_OVERHEAD_BYTES: Final = 2048
 
 
 class RunningCall:
-    """One list of Redis commands on one slot (a `LeaderCall`), from its arrival at the slot's leader to its response.
-    It may run several times, and counts as memory in flight until `respond` is called.
-    """
+    """One leader call, from its arrival to `respond`. It may run several times, and counts as memory in flight."""
 
     def __init__(self, gateway: Gateway, call: LeaderCall, done: OnResponse[bytes]) -> None:
         self.call = call
         self.meter = CostMeter(gateway, commands_memory(call.commands) + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.alone = call.is_retry or call.stamp is None
-        """Whether the call must be the only one of its batch: it is a retry, cannot write, or was in a batch that was
-        refused.
-        """
+        """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
         self.view: SlotView | None = None
         """The view on which the commands are running, or None before and after a run."""
         self.replies: list[bytes] = []
@@ -58,15 +54,11 @@ class RunningCall:
         return view
 
     def has_next_command(self) -> bool:
-        """Returns whether the run has another command to execute. It returns False after the last command, and once a
-        key under WATCH is found to have changed.
-        """
+        """Returns whether the run has another command to execute. It has none once a watched key has changed."""
         return not self._aborted and len(self.replies) < len(self.call.commands)
 
     def add_reply(self, reply: object) -> None:
-        """Encodes the reply of the next command and appends it to `replies`. Raises: `BatchTooLarge` or `Overloaded` if
-        it exceeds a memory limit.
-        """
+        """Encodes the next command's reply, and appends it to `replies`. Raises: `BatchTooLarge`, `Overloaded`."""
         data = self.meter.encode(reply, self.call.protocol, kept=True)
         place, expected = len(self.replies), self.call.watch_versions
         if place < len(expected):
@@ -102,7 +94,5 @@ class RunningCall:
 
 
 def _is_absent_version(version: bytes) -> bool:
-    """Returns whether the version that WATCH has noted for a key says that the key was absent. Such a version is the
-    shard's revision, encoded as a RESP integer.
-    """
+    """Returns whether a version that WATCH has noted is that of an absent key: a revision, as a RESP integer."""
     return version.startswith(b":")

@@ -23,8 +23,7 @@ class SlotSizes:
     def __init__(self) -> None:
         self._bytes: dict[Slot, int] = {}
         self._keyless_bytes = CALL_HEAD_BYTES
-        """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any
-        slot."""
+        """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any."""
         self._key_bytes: dict[bytes, int] = {}
         """The bytes that were counted for each key's place in the commit, where a key appears only once."""
         self._keys: dict[Slot, int] = {}
@@ -72,11 +71,7 @@ class SlotSizes:
 
 
 def check_multi_slot_write(call: CommandCall, limits: LimitsSection) -> Steps:
-    """Checks a write to several slots, such as an MSET, before any slot is written. It yields after each key that it
-    counts.
-
-    Raises: `BatchTooLarge` if the part for one of the slots is too large.
-    """
+    """Raises `BatchTooLarge` if one slot's part of a write to several slots, such as an MSET, is too large."""
     if call.pinned:
         return None
     overhead = REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)

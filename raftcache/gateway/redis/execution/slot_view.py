@@ -48,16 +48,12 @@ from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.tables.namespace_table import CREATIONS_TAG_BYTES
 
 PEEKED_KEYS_MAX: Final = 256
-"""The most keys that a batch caches from `SlotView.peek` before a command reads them. No other limit counts their
-memory.
-"""
+"""The most keys that a batch caches from `SlotView.peek`. No other limit counts their memory."""
 
 
 @dataclass(slots=True)
 class KeyExpiry:
-    """When a key expires, as a Redis command sets or sees it. `kind` says how to read `ttl_ms` (as a duration, a Unix
-    time, no TTL or the key's old TTL), in the form that the state machine's writes take.
-    """
+    """When a key expires. `kind` and `ttl_ms` have the form that the state machine's writes take."""
 
     kind: TtlKind
     ttl_ms: int = 0
@@ -71,17 +67,13 @@ NO_EXPIRY: Final = KeyExpiry(TtlKind.FOREVER)
 
 
 def expiry_in(left_ms: int) -> KeyExpiry:
-    """Returns the expiry `left_ms` milliseconds from now, capped at the longest TTL. A duration of 0 or less means
-    already expired.
-    """
+    """Returns the expiry `left_ms` from now, capped at the longest TTL. 0 or less means already expired."""
     left_ms = min(left_ms, TTL_MS_MAX)
     return KeyExpiry(TtlKind.FIXED, left_ms, left_ms or -1)
 
 
 def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
-    """Returns the expiry at the Unix time `time_ms`, in milliseconds. A time in the past or outside the storable range
-    is converted to a duration from `now_ms`.
-    """
+    """Returns the expiry at the Unix time `time_ms`. A past or unstorable time becomes a duration from `now_ms`."""
     if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
         return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
     return expiry_in(time_ms - now_ms)
@@ -100,9 +92,7 @@ class ViewEntry:
 
 
 def _item_of(entry: KeyEntry | None) -> ViewEntry | None:
-    """Returns a stored key as Redis commands see it, or None for an absent one. A sliding TTL that the read will renew
-    counts as renewed.
-    """
+    """Returns a stored key as commands see it. A sliding TTL that the read will renew counts as renewed."""
     if entry is None:
         return None
     left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
@@ -110,14 +100,11 @@ def _item_of(entry: KeyEntry | None) -> ViewEntry | None:
 
 
 class BatchView:
-    """The keys of one slot and namespace as the leader calls of a batch have left them so far. A leader call is a list
-    of Redis commands that run atomically.
-
-    The changes stay in memory. `seen` and `changes` describe their net effect for the Raft log.
+    """The keys of one slot and namespace as the calls of a batch have left them so far. The changes stay in memory;
+    `seen` and `changes` describe their net effect for the Raft log.
     """
 
     def __init__(self, reader: LeaderReader, calls: list[LeaderCall]) -> None:
-        """Creates the view, still without changes, on which `calls` will run in order. `reader` reads their keys."""
         self.reader = reader
         self.slot: Slot = calls[0].slot
         self.namespace = calls[0].namespace
@@ -154,9 +141,7 @@ class BatchView:
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
     def prepare_changes(self) -> Generator[None, None, None]:
-        """Encodes the changed leaves of the batch's collections in short steps, between which it yields, so that
-        `changes` has little left to do. No call may run in the batch afterwards.
-        """
+        """Encodes changed leaves in steps, so that `changes` has little left to do. No call may run afterwards."""
         for key, item in self.changed.items():
             if item is not None and item.collection is not None and key in self.written:
                 yield from item.collection.encode_leaves()
@@ -190,11 +175,10 @@ class BatchView:
 
 
 class SlotView:
-    """The keys of one slot as a list of Redis commands sees them: the state that earlier commands have left in `batch`,
-    overlaid with the commands' own writes, which `merge` adds to `batch`.
+    """The keys of one slot as one leader call sees them: `batch`, overlaid with the call's own writes until `merge`.
 
-    Every method that looks at a key may raise a `RaftCacheError`, which must end the commands without effect: beyond a
-    limit on their keys or memory, or if this node no longer serves the slot.
+    Every method that looks at a key may raise a `RaftCacheError`, which must end the call without effect: beyond a
+    limit on its keys or memory, or if this node no longer serves the slot.
     """
 
     def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: LimitsSection) -> None:
@@ -204,9 +188,7 @@ class SlotView:
         self.position = 0
         """The position in `call` of the command that is running."""
         self.protocol = call.protocol
-        """The RESP version in which the reply of the running command will be encoded. For a command that a script
-        calls, that is the script's version and not the client's.
-        """
+        """The RESP version of the running command's reply. Inside a script it is the script's, not the client's."""
         self.random = batch.reader.random
         self.lookahead = batch.lookahead
         self.slot = batch.slot
@@ -226,18 +208,12 @@ class SlotView:
         self.may_add = False
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False
-        """Whether a command that may add data (flag `denyoom`) has changed a collection, even if the collection has not
-        grown.
-        """
+        """Whether a command that `may_add` has changed a collection, even if the collection has not grown."""
         self.wait_hint: list[bytes] = []
-        """The revision and the arguments with which to repeat a blocking read that has found nothing. `wait_for_writes`
-        sets it, in the format of `LeaderResult.wait_hint`.
-        """
+        """The `LeaderResult.wait_hint` that `wait_for_writes` has set."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
-        """The keys that these commands were the first of their batch to read from the shard; None stands for an absent
-        key.
-        """
+        """The keys that this call was the first of its batch to read from the shard; None stands for an absent key."""
         self._before: dict[bytes, ViewEntry | None] = {}
         """The keys that the commands have looked at, as they were when the commands began."""
         self._changed: dict[bytes, ViewEntry | None] = {}
@@ -272,9 +248,7 @@ class SlotView:
         return item
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
-        """Returns a private copy of the collection under `key`, which these commands may change. `changed` is that
-        collection as an earlier call of the batch has left it, or None to decode the version that the shard stores.
-        """
+        """Returns this call's fork of a collection: of `changed`, which an earlier call left, or of the stored one."""
         if changed is not None:
             earlier = changed.pager.source
             assert isinstance(earlier, CollectionPages), type(earlier)
@@ -286,9 +260,6 @@ class SlotView:
         return collection
 
     def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
-        """Returns the reader of a collection's pages for these commands. `stored` is the entry of the collection's key
-        in the shard, or None for a new collection.
-        """
         return CollectionPages(self._batch.reader, self.call, self.meter, stored)
 
     def stored_keys(self) -> set[bytes]:
@@ -304,9 +275,7 @@ class SlotView:
             self.meter.count_write(len(key), replaced=0)
 
     def _stored_entry(self, key: bytes) -> KeyEntry | None:
-        """Returns the key as the shard stores it, or None if it is absent. The commit then requires it to be
-        unchanged.
-        """
+        """Returns the key as the shard stores it, or None if it is absent, and makes it a condition of the commit."""
         batch = self._batch
         if key in batch.stored:
             return batch.stored[key]
@@ -359,9 +328,7 @@ class SlotView:
         return count
 
     def look_up(self, key: bytes) -> ViewEntry | None:
-        """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss
-        for INFO.
-        """
+        """Returns what `get` does, and counts a keyspace hit or miss for INFO."""
         item = self.get(key)
         if item is None:
             self.misses += 1
@@ -370,10 +337,8 @@ class SlotView:
         return item
 
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
-        """Returns the value of `key`, or None if the key is absent. With `counted`, the lookup counts as a keyspace hit
-        or miss in INFO.
-
-        Raises: `CommandError` (WRONGTYPE) if the key holds a collection.
+        """Returns the value of `key`, or None if the key is absent. With `counted`, it uses `look_up`. Raises:
+        `CommandError` (WRONGTYPE) if the key holds a collection.
         """
         item = self.look_up(key) if counted else self.get(key)
         if item is None:
@@ -383,8 +348,7 @@ class SlotView:
         return item.value
 
     def collection(self, key: bytes, value_type: ValueType, *, counted: bool = False) -> Collection:
-        """Returns the collection that `key` holds, or a new empty one if the key is absent. With `counted`, the lookup
-        counts as a keyspace hit or miss in INFO.
+        """Returns the collection under `key`, or a new one if the key is absent. With `counted`, it uses `look_up`.
 
         A command may change it, and must then call `save` before it ends. It must raise no `CommandError` in between.
 
@@ -434,18 +398,13 @@ class SlotView:
         self._write(key, ViewEntry(value, self._resolved(expiry)))
 
     def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
-        """Returns the namespace's default TTL as a fixed expiry if `expiry` is `DEFAULT_EXPIRY` and the namespace has
-        one. Otherwise it returns `expiry`.
-        """
+        """Returns `expiry`, with `DEFAULT_EXPIRY` replaced by the namespace's default TTL if it has one."""
         if expiry is DEFAULT_EXPIRY and (ttl_ms := self._batch.reader.default_ttl_ms(self._batch.namespace)):
             return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
         return expiry
 
     def _write(self, key: bytes, item: ViewEntry) -> None:
-        """Gives `key` the new value and expiry of `item` in this view. An expiry in the past deletes the key.
-
-        Raises: `InvalidRequest` if the key cannot be stored.
-        """
+        """Sets `key` to `item`, or deletes it if that has expired. Raises: `InvalidRequest` for an unstorable key."""
         check_key(key, self.limits)
         self._count_key(key)
         self.meter.count_write(len(item.value), replaced=self._written.get(key, 0))
@@ -470,9 +429,7 @@ class SlotView:
         return True
 
     def publish(self, message: bytes) -> None:
-        """Keeps a pub/sub message of a script in `messages`, to be published once the script has committed. Raises:
-        `BatchTooLarge` or `Overloaded` if it exceeds a limit on written bytes.
-        """
+        """Keeps a script's pub/sub message until after the commit. Raises: `BatchTooLarge`, `Overloaded`."""
         self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
         self.messages.append(message)
 
@@ -496,9 +453,7 @@ class SlotView:
         return False
 
     def merge(self) -> None:
-        """Adds the reads and writes of the commands to their batch, so that its later calls see them and its commit
-        contains them.
-        """
+        """Adds the call's reads and writes to its batch, for the later calls and the commit."""
         batch = self._batch
         batch.stored.update(self._stored)
         batch.changed.update(self._changed)
