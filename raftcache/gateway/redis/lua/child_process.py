@@ -50,10 +50,10 @@ class LuaProcess:
         self._unsent = memoryview(pack(message))
 
     def receive(self) -> list[bytes] | None:
-        """Writes more of the queued message, and waits about a millisecond for the Lua process. Returns its next
-        message, or None if that has not arrived completely.
+        """Writes more of the queued message, and waits about a millisecond for the process. Returns its next message,
+        or None if that has not arrived completely.
 
-        Raises: `ConnectionError` if the process has ended; `BatchTooLarge` if it announces more than `message_bytes_max` bytes.
+        Raises: `ConnectionError` if the process has ended; `BatchTooLarge` for a message above `message_bytes_max`.
         """
         try:
             if self._unsent:
@@ -83,7 +83,6 @@ class LuaProcess:
 
 
 def _kill(child: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
-    """Kills the child process that runs Lua scripts, waits for it to exit, and closes the socket to it."""
     child.kill()
     child.wait()
     connection.close()

@@ -47,9 +47,7 @@ class ScriptRun:
     """One run of a Lua script, as it is passed to the `LuaInterpreter`."""
 
     request: list[bytes]
-    """The first message to the Lua process: the source, the RESP version, the number of keys, the keys and the
-    arguments. The source alone is only compiled.
-    """
+    """The first message to the Lua process, as the module describes it."""
     sender: int
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
@@ -79,9 +77,7 @@ class _UserScripts:
 
 
 class LuaInterpreter:
-    """Runs a node's Lua scripts in one child process per user, with limits on CPU time and memory. It blocks the
-    event loop only for short slices.
-    """
+    """Runs a node's Lua scripts in one child process per user, with limits on CPU time and memory."""
 
     def __init__(
         self,
@@ -94,12 +90,11 @@ class LuaInterpreter:
         message_bytes_max: int,
         turn_ns: int = SLICE_NS,
     ) -> None:
-        """Creates the runner of a node's Lua scripts; it starts no process yet. Each script may use `cpu_ms`
-        milliseconds of CPU time and `memory_bytes` of memory. `message_bytes_max` limits the size of what a script
-        passes to a command or returns.
+        """`cpu_ms` and `memory_bytes` limit each script, and `message_bytes_max` what it passes to a command or
+        returns.
 
-        The runner calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
-        nanoseconds at most. `on_bug` is called with any unexpected exception that running a script raises.
+        The interpreter calls `schedule` when it has work. The owner must then call `turn`, which works for about
+        `turn_ns` at most.
         """
         self._clock = clock
         self._budget = TimeBudget(clock, min(turn_ns, SLICE_NS))
@@ -115,9 +110,7 @@ class LuaInterpreter:
         self._running_count = 0
 
     def run(self, script: ScriptRun) -> None:
-        """Queues a Lua script to run in a later event-loop iteration. `script.done` is called exactly once, with its
-        reply or error.
-        """
+        """Queues a script to run in a later event-loop iteration."""
         scripts = self._users.get(script.user)
         if scripts is None:
             scripts = _UserScripts()
@@ -163,7 +156,7 @@ class LuaInterpreter:
         script.done(outcome)
 
     def _take_process(self, scripts: _UserScripts) -> LuaProcess | None:
-        """Notes that the first of `scripts` is no longer running, and returns its process, or None if it had not begun."""
+        """Marks the first of `scripts` as not running. Returns its process, or None if it had not begun."""
         process, scripts.process, scripts.request = scripts.process, None, None
         if process is not None:
             self._running_count -= 1
@@ -180,9 +173,7 @@ class LuaInterpreter:
         )
 
     def _step(self, scripts: _UserScripts, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
-        """Starts `script`, the first of `scripts`, if necessary, and handles at most one message from its Lua process.
-        Returns the script's reply or error, or None if it is still running.
-        """
+        """Starts `script` if necessary, and handles up to one message. Returns its outcome, or None while it runs."""
         late, process = now_ns >= script.deadline_ns, scripts.process
         if late and process is None:
             return DeadlineExpired("the deadline passed while other scripts ran")
@@ -204,9 +195,7 @@ class LuaInterpreter:
         return None
 
     def _translate_error(self, error: Exception, status: int) -> RaftCacheError:
-        """Returns the error for the client of a script that ended with the exception `error`. `status` is the exit
-        status of the Lua process, which tells whether a limit was exceeded.
-        """
+        """Returns the client's error for a failed script. The process's exit `status` tells if it exceeded a limit."""
         if isinstance(error, RaftCacheError):
             return error
         if not isinstance(error, OSError):

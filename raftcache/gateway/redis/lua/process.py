@@ -44,11 +44,7 @@ CALL_OFFSET, ARCHITECTURE_OFFSET = 0, 4
 
 
 def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
-    """Creates the Lua sandbox with `lupa` from the directory `packages`, restricts this process, and then serves
-    scripts for ever.
-
-    Each script may use `cpu_ms` of CPU time before SIGPROF kills the process. Lua may allocate `memory_bytes`.
-    """
+    """Creates the Lua sandbox, restricts this process, and serves scripts for ever. SIGPROF enforces `cpu_ms`."""
     sys.path.append(packages)
     lua = importlib.import_module("lupa.lua51").LuaRuntime(
         encoding=None, register_eval=False, register_builtins=False, max_memory=memory_bytes

@@ -41,13 +41,9 @@ from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 
 SCRIPTS_MAX: Final = 64
-"""The most Lua scripts of one slot that are sent to the Lua process together. A message takes no further `ScriptGroup`
-once it has this many scripts, which run for about 2 ms.
-"""
+"""The most scripts of a group. A message takes no further group once it has this many, which run for about 2 ms."""
 MESSAGE_BYTES: Final = 256 << 10
-"""A `ScriptGroup` takes no further script, and a message to the Lua process no further group, once it has this many
-bytes.
-"""
+"""A group takes no further script, and a message no further group, once it has this many bytes."""
 WAITING_BYTES_MAX: Final = 4 << 20
 """While the groups that wait for a message have this many bytes, further scripts get ordinary runs. No other limit
 counts the memory of their values.
@@ -70,9 +66,7 @@ _SENDER: Final = -1
 
 
 class ScriptGroup:
-    """Consecutive Lua scripts of one slot and user, with the values that their keys have before the first script. The
-    Lua process runs them in one round trip, by predicting the replies of their commands from those values.
-    """
+    """Consecutive scripts of one slot and user, with the values that their keys have before the first script."""
 
     def __init__(self, user: int, deadline_ns: int) -> None:
         self.user = user
@@ -89,9 +83,7 @@ class ScriptGroup:
         self._script_parts: list[bytes] = []
 
     def add_key(self, key: bytes, value: bytes | None, ttl_ms: int) -> None:
-        """Adds the value that `key` has before the first script, or None if it is absent. A `ttl_ms` of 0 means that
-        the key does not expire.
-        """
+        """Adds the `value` of `key`, which is None if it is absent. A `ttl_ms` of 0 means that it does not expire."""
         self.keys.add(key)
         self._key_parts += [key, value or b"", b"-1" if value is None else b"%d" % ttl_ms]
         self.size += len(key) + len(value or b"")
@@ -113,15 +105,10 @@ OnTranscripts = Callable[[list[Transcript]], None]
 
 
 class Speculator:
-    """Sends batches of Lua scripts to the Lua process for speculative runs, in which the replies to their commands are
-    predicted. If such a run cannot be completed or a prediction is wrong, that user's script runs in the ordinary way
-    for its next `BACKOFF_RUNS` runs.
-    """
+    """Sends groups of scripts to the Lua processes, and backs off from scripts whose speculative runs fail."""
 
     def __init__(self, interpreter: LuaInterpreter, schedule: Callable[[], None]) -> None:
-        """Creates an idle sender of speculative runs to `interpreter`. It calls `schedule` when it has work, and the
-        owner must then call `flush`.
-        """
+        """The speculator calls `schedule` when it has work, and the owner must then call `flush`."""
         self._interpreter = interpreter
         self._schedule = schedule
         self._waiting: dict[int, deque[tuple[ScriptGroup, OnTranscripts]]] = {}
@@ -130,20 +117,16 @@ class Speculator:
         self._in_flight: set[int] = set()
         """The users whose Lua process has been sent groups of scripts, and has not responded yet."""
         self._backoffs: dict[int, int] = {}
-        """How many more ordinary runs each script gets before a speculative one, by its source's hash plus its user."""
+        """How many more ordinary runs each script gets, by its source's hash plus its user."""
 
     def accepts(self, user: int, source: bytes) -> bool:
-        """Returns whether the user's script `source` should get a speculative run. It should not if a recent one has failed,
-        or if the waiting scripts and their values have reached `WAITING_BYTES_MAX`.
-        """
+        """Returns whether a script should run speculatively: not during a backoff, nor beyond `WAITING_BYTES_MAX`."""
         return self._waiting_bytes < WAITING_BYTES_MAX and not (
             self._backoffs and hash(source) + user in self._backoffs
         )
 
     def back_off(self, user: int, source: bytes) -> None:
-        """Records that a speculative run of the user's script `source` has failed, so that its next `BACKOFF_RUNS` runs are
-        ordinary ones.
-        """
+        """Gives the user's script `BACKOFF_RUNS` ordinary runs, because a speculative one has failed."""
         if len(self._backoffs) >= BACKOFFS_MAX:
             self._backoffs.clear()
         self._backoffs[hash(source) + user] = BACKOFF_RUNS
@@ -161,18 +144,13 @@ class Speculator:
         self._schedule()
 
     def flush(self) -> None:
-        """Sends waiting groups of scripts to the interpreter, as one message for each user whose last message has been
-        answered.
-        """
+        """Sends a message for each user that has waiting groups and no message in flight."""
         if self._waiting:
             for user in [each for each in self._waiting if each not in self._in_flight]:
                 self._send(user, self._waiting[user])
 
     def _send(self, user: int, waiting: deque[tuple[ScriptGroup, OnTranscripts]]) -> None:
-        """Sends waiting Lua scripts of the user with the id `user` to that user's Lua process, to be run speculatively.
-        `waiting` holds the scripts in groups, one slot each, with the callbacks for their results. The oldest groups
-        are removed from it and sent as one message, until that message is full.
-        """
+        """Removes the oldest groups from `waiting` until a message is full, and sends it to the user's process."""
         request = [b"", b"speculate"]
         sent: list[tuple[ScriptGroup, OnTranscripts]] = []
         scripts = size = 0
@@ -192,9 +170,7 @@ class Speculator:
     def _on_response(
         self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
     ) -> None:
-        """Handles the Lua process's response to the speculative runs in `sent`. Each group of scripts gets, through its
-        callback, the record of the commands that its scripts have called. After an error it gets none.
-        """
+        """Gives each group in `sent` its transcripts, or none after an error."""
         self._in_flight.remove(sent[0][0].user)
         if self._waiting:
             self._schedule()
@@ -214,16 +190,13 @@ class Speculator:
 
 
 def _abort(request: list[bytes]) -> list[bytes]:
-    """Returns the response that aborts a script. It answers any request that a speculative run makes to the node,
-    because such a run must make none.
-    """
+    """Aborts a speculative run that makes a request to the node, which it must not."""
     return []
 
 
 def _decode_transcripts(data: bytes) -> list[Transcript | None]:
-    """Parses the Lua process's response to speculative runs. Returns each script's transcript (its commands, their
-    predicted replies and its result), or None for a run that was abandoned. A malformed response gives an empty list,
-    because that process is not trusted.
+    """Returns each script's transcript, or None for a run that was given up. A malformed response gives an empty list,
+    because the Lua process is not trusted.
     """
     try:
         return [_decode_transcript(unpack(each)) if each else None for each in unpack(data)]
@@ -232,9 +205,7 @@ def _decode_transcripts(data: bytes) -> list[Transcript | None]:
 
 
 def _decode_transcript(parts: list[bytes]) -> Transcript:
-    """Returns the transcript of one script from its parts. Raises: `ValueError` or `IndexError` if they are
-    malformed.
-    """
+    """Parses the transcript of one script. Raises: `ValueError` or `IndexError` if it is malformed."""
     transcript = Transcript([], [], parts[-1])
     at = 0
     while at < len(parts) - 1:
