@@ -4,16 +4,12 @@ import struct
 
 
 def pack(parts: list[bytes]) -> bytes:
-    """Serializes a list of byte strings: their number, then the length of each, then their contents. Numbers have 32
-    bits, little-endian.
-    """
+    """Serializes `parts` as their number, their lengths and their contents. Numbers are 32-bit little-endian."""
     return b"".join([struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)), *parts])
 
 
 def unpack(data: bytes) -> list[bytes]:
-    """Returns the list of byte strings that `pack` has serialized. Raises: `ValueError` or `struct.error` if `data` is
-    malformed.
-    """
+    """Reverses `pack`. Raises: `ValueError` or `struct.error` if `data` is malformed."""
     count = int.from_bytes(data[:4], "little")
     at = 4 + 4 * count
     parts = []

@@ -48,9 +48,7 @@ browser post commands to a loopback port.
 
 
 class RespParser:
-    """An incremental parser for the commands of one Redis connection, in RESP or inline form. `feed` gives it bytes,
-    and `next` returns commands.
-    """
+    """An incremental parser for commands in RESP or inline form. `feed` gives it bytes; `next` returns commands."""
 
     def __init__(self) -> None:
         self.unauthenticated = False
@@ -105,9 +103,7 @@ class RespParser:
         return self._read_arguments()
 
     def _read_arguments(self) -> list[bytes] | None:
-        """Continues to read the current command's arguments. Returns them when they are complete, an empty list after
-        one step of a long command, or None if more bytes must arrive.
-        """
+        """Continues to read the current command's arguments, and returns what `next` does."""
         missing_min, size_max = self._missing - STEP_ARGUMENTS, self._size + STEP_BYTES
         bytes_max = UNAUTHENTICATED_BYTES_MAX if self.unauthenticated else ARGUMENT_BYTES_MAX
         while self._missing:
@@ -137,11 +133,10 @@ class RespParser:
         return arguments
 
     def _read_length(self, type_byte: int, length_max: int) -> int:
-        """Reads a header line such as `$5` or `*3`, and returns its number, or `_INCOMPLETE` if the line has not
-        arrived completely. The usual line, which is whole and valid, allocates nothing.
+        """Reads a header line such as `$5` or `*3`, and returns its number or `_INCOMPLETE`. The usual line, which is
+        whole and valid, allocates nothing.
 
-        Raises: `CommandError` if the line does not begin with `type_byte`, is malformed, or announces more than
-        `length_max`.
+        Raises: `CommandError` if the line lacks `type_byte`, is malformed, or announces more than `length_max`.
         """
         buffer, at, length = self._buffer, self._at + 1, 0
         last = len(buffer) - 2
@@ -162,9 +157,7 @@ class RespParser:
         )
 
     def _read_line(self) -> bytes | None:
-        """Consumes and returns the next line without its LF, or returns None if it is incomplete. Raises:
-        `CommandError` if it is too long.
-        """
+        """Returns the next line without its LF, or None if it is incomplete. Raises: `CommandError` if too long."""
         bytes_max = UNAUTHENTICATED_BYTES_MAX if self.unauthenticated else LINE_BYTES_MAX
         while (end := self._buffer.find(b"\n", self._at, self._at + bytes_max)) < 0:
             size = len(self._buffer) - self._at
@@ -177,7 +170,7 @@ class RespParser:
         return line
 
     def _take(self, size: int) -> bytes:
-        """Returns the next `size` bytes, which must have arrived. They are copied only once, however many reads they span."""
+        """Takes the next `size` bytes, which must have arrived. They are copied once, however many reads they span."""
         parts: list[bytes] = []
         while True:
             # Compiled code copies a slice even if it is the whole buffer.
@@ -203,9 +196,7 @@ class RespParser:
         return True
 
     def _next_read(self) -> bytes:
-        """Removes and returns the oldest chunk of received bytes that parsing has not reached yet. There must be
-        one.
-        """
+        """Removes and returns the oldest of `_reads`, which must not be empty."""
         data = self._reads.popleft()
         self.waiting_bytes -= len(data)
         return data
@@ -217,10 +208,8 @@ def _ends_line(buffer: bytes, at: int) -> bool:
 
 
 def _parse_length(line: bytes, type_byte: int, length_max: int, *, unauthenticated: bool) -> int:
-    """Returns the number in a header line such as `$5` or `*3`. An array of negative length counts as empty.
-
-    Raises: `CommandError` if the line is malformed or the number exceeds `length_max`. `unauthenticated` says that
-    this is the limit for a client that has not signed in.
+    """Returns the number in a header line. An array of negative length counts as empty. Raises: `CommandError` if the
+    line is malformed or the number exceeds `length_max`.
     """
     if type_byte == _BULK and not line.startswith(b"$"):
         raise _protocol_error(f"expected '$', got '{text(line[:1])}'")
@@ -257,13 +246,10 @@ def _parse_inline(line: bytes) -> list[bytes]:
 
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
-    """Returns the byte that a backslash escape in a quoted argument of an inline command stands for: a hexadecimal
-    code, a control character such as a newline, or the escaped character itself.
-    """
+    """Returns the byte that a backslash escape in an inline command stands for."""
     code = escape[1]
     return bytes([int(code[1:], 16)]) if len(code) > 1 else _ESCAPED.get(code, code)
 
 
 def _protocol_error(what: str) -> CommandError:
-    """Returns Redis' "Protocol error" reply for input that is not valid RESP, with `what` as the reason."""
     return CommandError(f"ERR Protocol error: {what}")

@@ -79,9 +79,7 @@ class GlobPattern:
 
 
 def literal_prefix(glob: bytes) -> bytes:
-    """Returns the literal start of a glob pattern, up to its first special character. Every matching name begins with
-    it.
-    """
+    """Returns a pattern up to its first special character. Every matching name begins with these bytes."""
     return _SPECIAL.split(glob, maxsplit=1)[0]
 
 
@@ -117,9 +115,7 @@ def _automaton(glob: bytes) -> tuple[list[int], int, int]:
 
 
 def _shift_and(automaton: tuple[list[int], int, int], name: bytes, active: int) -> int:
-    """Returns the states that the pattern which `_automaton` has compiled reaches from the states `active` by the bytes
-    of `name`. It takes up to 0.3 us for each byte.
-    """
+    """Returns the states that `automaton` reaches from `active` by reading `name`. It takes up to 0.3 us per byte."""
     entered, kept, _ = automaton
     for byte in name:
         active = (active << 1) & entered[byte] | active & kept

@@ -44,7 +44,7 @@ class CommandError(Exception):
     """An error reply that Redis would give too. Its text begins with the error code, such as `ERR`. A command raises it
     before it changes anything.
 
-    As in Redis, it undoes nothing that the script or transaction did before. For an error that Redis does not have, see `refusal`.
+    As in Redis, it undoes nothing that the script or transaction did before. For other errors, see `refusal`.
     """
 
 
@@ -125,9 +125,7 @@ def array(replies: list[bytes]) -> bytes:
 
 
 def verbatim(lines: str, protocol: int) -> object:
-    """Returns a reply with text for humans, such as that of INFO: a verbatim string in RESP3, and a bulk string in
-    RESP2.
-    """
+    """Returns a reply with text for humans: a verbatim string in RESP3, and a bulk string in RESP2."""
     data = lines.encode()
     return EncodedReply(b"=%d\r\ntxt:%b\r\n" % (len(data) + 4, data)) if protocol == 3 else data
 
