@@ -58,9 +58,7 @@ class ClientAccess:
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
         self.script_rights = b""
-        """The encoded `KeyRights` that the user had when the client's last script, or command that lists keys, was
-        accepted. It is empty before the first.
-        """
+        """The encoded `KeyRights` as of the client's last accepted script or command that lists keys, if any."""
         self.script_user: int = 0
         """The id of the user as whom the client's last script was admitted."""
         self._env = env
@@ -69,15 +67,11 @@ class ClientAccess:
         self._generation = -1
         """The `Authorizer.generation` at the last `refresh`, or -1 if the client has given other credentials since."""
         self._unchecked = False
-        """Whether the client's permissions were fetched while access control was off, so that its credentials have not
-        been checked.
-        """
+        """Whether `permissions` were fetched while access control was off, so that the login was not checked."""
         self._key_rights: KeyRights | None = None
-        """A cache of which keys the client may read and write in the Redis database that it has used last, or None."""
+        """The cached rights in the database that the client has used last, or None."""
         self._encoded_rights: KeyRights | None = None
-        """The key permissions that were last serialised, to be sent with a Lua script to its shard's leader. They are
-        kept so that the next script can reuse those bytes if the permissions are the same.
-        """
+        """The rights that `script_rights` encodes, so that the next script can reuse those bytes."""
         self._on_signed_in: OnSignedIn | None = None
         """The callback of the AUTH or HELLO that waits for the check of its password."""
 
@@ -88,8 +82,8 @@ class ClientAccess:
         return self._generation == self._authorizer.generation
 
     def refresh(self) -> bool:
-        """Finds out whether the client is signed in and what it may do now, and returns True. Returns False if its
-        password must be checked first; the connection is then scheduled to continue after the check.
+        """Reloads the client's permissions. Returns False if its password must be checked first; the connection
+        continues after that.
         """
         if self.checking:
             return False
@@ -103,25 +97,19 @@ class ClientAccess:
         return True
 
     def _on_checked(self) -> None:
-        """Resumes the connection at once if its password was checked, whether right or wrong. If it remains unchecked,
-        for example because too many checks were waiting, the connection resumes after `RETRY_SECONDS`.
-        """
+        """Resumes the connection. If the node was unable to check the password, it waits `RETRY_SECONDS` first."""
         if self._authorizer.is_ready(self._connection.login):
             self._resume()
         else:
             self._env.loop.call_later(RETRY_SECONDS, self._resume)
 
     def _resume(self) -> None:
-        """Ends the wait for the check of the password, and schedules the connection, which then calls
-        `refresh` again.
-        """
+        """Ends the wait for the password check. The connection then calls `refresh` again."""
         self.checking = False
         self._connection.request_turn()
 
     def _load_permissions(self) -> None:
-        """Sets `signed_in`, `usable`, `revoked` and `permissions` from the client's credentials, which must need no
-        further password check.
-        """
+        """Sets `signed_in`, `usable`, `revoked` and `permissions`. The login must need no further password check."""
         authorizer, login = self._authorizer, self._connection.login
         had_proved_identity = self.signed_in and not self._unchecked
         self.signed_in = self.usable = authorizer.is_signed_in(login)
@@ -174,7 +162,7 @@ class ClientAccess:
             authorizer.when_ready(login, partial(self._finish_sign_in, login))
 
     def _finish_sign_in(self, login: Login) -> None:
-        """Ends the waiting AUTH or HELLO, if there still is one, now that its credentials `login` have been checked."""
+        """Ends the waiting AUTH or HELLO, if there still is one, now that `login` has been checked."""
         authorizer, done = self._authorizer, self._on_signed_in
         self._on_signed_in = None
         if done is None:
@@ -188,7 +176,7 @@ class ClientAccess:
             done(Unavailable("this node cannot check the password at the moment"))
 
     def abandon_sign_in(self) -> None:
-        """Fails the AUTH or HELLO that waits for the check of its password, if any, because the connection has ended."""
+        """Fails the waiting AUTH or HELLO, if any, because the connection has ended."""
         done, self._on_signed_in = self._on_signed_in, None
         if done is not None:
             done(Unavailable("the connection has ended"))
@@ -254,8 +242,8 @@ class ClientAccess:
             self.script_user = self.permissions.user_id
 
     def require_again(self, call: CommandCall, namespace: str) -> None:
-        """Does what `require` does for a command that was admitted earlier, by the rights that the client has now. While
-        its password is being checked, because access control was just switched on, it keeps those that it had.
+        """Does what `require` does for a command that was admitted earlier, by the client's current rights. While its
+        password is being checked, because access control was just switched on, it keeps those that it had.
 
         Raises: `PermissionDenied`; `Unavailable` if this node's copy of the rights may be out of date.
         """
@@ -369,10 +357,7 @@ class ClientAccess:
     # --- The audit log ------------------------------------------------------------------------------------------------
 
     def deny(self, method: str, redis_words: str, forbidden: str) -> PermissionDenied:
-        """Writes to the audit log that the command `method` was refused, and returns the error for the caller to raise.
-        Its message is `redis_words`, the text that Redis uses for this refusal, followed by "user NAME may not" and
-        `forbidden`, which names the missing right.
-        """
+        """Audits the refusal of `method`, and returns the error "`redis_words`: user NAME may not `forbidden`"."""
         error = self._authorizer.deny(self._connection.login, method, forbidden)
         return PermissionDenied(f"{redis_words}: {error.message}")
 

@@ -27,9 +27,7 @@ class ClientSocket(asyncio.Protocol):
         self.certificate_names: tuple[str, ...] = ()
         """The names in the verified client certificate."""
         self.hung_up = False
-        """Whether the client has closed its sending side, or the socket has ended. No blocking command then takes an
-        element.
-        """
+        """Whether the client's sending side or the socket has closed. No blocking command then takes an element."""
         self.stopping = False
         """Whether the node is stopping, so that no command may block."""
         self.lost = False
@@ -67,9 +65,7 @@ class ClientSocket(asyncio.Protocol):
 
 
 class NoSocket(ClientSocket):
-    """Stands for the connection of a Redis client whose commands arrive by another protocol. It has only the
-    credentials.
-    """
+    """Holds the login of a client whose Redis commands arrive by another protocol."""
 
     def __init__(self, login: Login) -> None:
         super().__init__(0)

@@ -24,15 +24,11 @@ counts its memory once it has a reply. A smaller command is shortened only if it
 
 
 class PendingReply:
-    """The reply to one Redis command, from the start of the command until the reply is written. A client keeps these in
-    the order of its commands.
-    """
+    """The reply to one command, from the start of the command until the reply is written."""
 
     def __init__(self, begun_ns: int, request_bytes: int, arguments: list[bytes], user_id: int) -> None:
         self.method = "redis.unknown"
-        """The command's name for metrics, such as `redis.get`. It is empty for a pushed message, which no command asked
-        for.
-        """
+        """The command's name for metrics, such as `redis.get`. It is empty for a pushed message."""
         self.begun_ns = begun_ns
         self.request_bytes = request_bytes
         self.arguments = arguments if request_bytes <= WHOLE_COMMAND_BYTES_MAX else shortened(arguments)
@@ -63,9 +59,8 @@ class BlockingCommand:
         """Whether the client counts as blocked: its first attempt has found nothing, and it has no reply yet."""
 
     def end(self, reply: object) -> None:
-        """Ends the blocking command with `reply`, unless it has ended. If a request that may pop an element for it is
-        in flight to the shard's leader, that request is awaited first, and an element that it pops is the reply
-        instead.
+        """Ends the command with `reply`, unless it has ended. An attempt in flight that may pop an element is awaited
+        first, and that element is the reply instead.
         """
         raise NotImplementedError
 
@@ -75,9 +70,7 @@ class BlockingCommand:
 
 
 class ClientState:
-    """The state of one Redis client: what its commands have selected, such as the database and the subscriptions, and
-    its replies until they are written. The subclass `RedisClient` runs the commands.
-    """
+    """What a client's commands have selected, and its unwritten replies. The subclass `RedisClient` runs commands."""
 
     def __init__(self, env: RedisEnv, connection: ClientSocket, number: int) -> None:
         self.env: RedisEnv = env
@@ -105,7 +98,7 @@ class ClientState:
         self.subscriptions_bytes = 0
         """The part of `held_bytes` that the subscriptions take."""
         self.withheld: deque[tuple[str, bytes, bytes]] = deque()
-        """The pub/sub messages that wait until the client's rights are known, each as the arguments of `push_message`."""
+        """The pub/sub messages that wait until the client's rights are known, as arguments of `push_message`."""
 
         self.held_bytes = 0
         """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
@@ -174,9 +167,7 @@ class ClientState:
             self.push(data)
 
     def release_withheld(self) -> None:
-        """Sends the next few withheld messages that the client may get, and drops the others among them. The client's
-        rights must be known.
-        """
+        """Sends or drops the next few withheld messages, according to the client's rights, which must be known."""
         for _ in range(min(len(self.withheld), RELEASED_AT_ONCE_MAX)):
             namespace, name, data = self.withheld.popleft()
             self.charge(-len(data))
@@ -189,9 +180,7 @@ class ClientState:
         self.connection.request_turn()
 
     def take_replies(self, now_ns: int) -> bytes:
-        """Removes the next replies that are ready, and returns them in order as one byte string. `has_reply` says
-        whether more are ready.
-        """
+        """Removes the next ready replies, and returns them joined. `has_reply` says whether more are ready."""
         pending_replies = self._pending
         replies: list[bytes] = []
         size, any_silent = 0, False
@@ -237,9 +226,7 @@ class ClientState:
             stats.count_calls(first.method, alike, begun_ns=first.begun_ns, now_ns=now_ns)
 
     def _log_slow(self, pending: PendingReply, now_ns: int) -> None:
-        """Adds a command whose reply is written at the monotonic time `now_ns` to the slow log, if the client has
-        signed in.
-        """
+        """Adds a command whose reply is being written to the slow log, if the client has signed in."""
         if self.access.signed_in:
             is_whole = pending.request_bytes <= WHOLE_COMMAND_BYTES_MAX
             arguments, took_ns = (
@@ -252,9 +239,7 @@ class ClientState:
 
 
 def _grpc_code(error: bytes) -> str:
-    """Returns the gRPC status name for an encoded Redis error, because the Redis and gRPC servers share their
-    metrics.
-    """
+    """Returns the gRPC status name for an encoded Redis error, because both servers share their metrics."""
     codes = {
         b"-UNCERTAIN": "UNKNOWN",
         b"-TRYAGAIN": "UNAVAILABLE",

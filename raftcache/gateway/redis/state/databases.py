@@ -49,9 +49,7 @@ own names, of which `allkeys-lfu` comes closest.
 
 
 def namespace_of_database(database: int) -> str:
-    """Returns the name of the namespace (the separate key space) that stores the Redis database with this number, such
-    as `redis-0`.
-    """
+    """Returns the name of the namespace that stores `database`."""
     return f"redis-{database}"
 
 
@@ -60,9 +58,7 @@ DATABASE_NAMESPACES: Final[list[str]] = [namespace_of_database(number) for numbe
 
 
 class Databases:
-    """Maps the numbered Redis databases to namespaces, raftcache's separate key spaces, and creates the namespace of a
-    database at its first use.
-    """
+    """Looks up the namespaces of Redis databases, and creates them at their first use."""
 
     def __init__(self, catalog: NamespaceUpdater, settings: RedisSection) -> None:
         self.catalog = catalog
@@ -90,9 +86,7 @@ class Databases:
         return None if number is None else is_pinned(number)
 
     def existing(self) -> dict[int, Namespace]:
-        """Returns the namespace of each database that exists, by database number, according to this node's cluster
-        metadata.
-        """
+        """Returns the namespace of each database in this node's cluster metadata, by database number."""
         try:
             listed = self.catalog.cached().by_name
         except Unavailable:
@@ -104,9 +98,7 @@ class Databases:
         }
 
     def memory_limit(self, database: int | None) -> tuple[int, str]:
-        """Returns the database's size limit in bytes (0 for none) and its eviction policy, as Redis' `maxmemory` and
-        `maxmemory-policy`. For None it returns those that a new database gets.
-        """
+        """Returns `maxmemory` (bytes, or 0) and `maxmemory-policy` of `database`. None stands for a new database."""
         stored = None if database is None else self.existing().get(database)
         namespace = stored or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
@@ -120,11 +112,10 @@ class Databases:
         return listed.with_changed(name, change)
 
     def refresh(self, name: str, on_created: Callable[[RaftCacheError | None], None] | None) -> RaftCacheError:
-        """Starts fetching the current state of a Redis database's namespace `name` from the cluster's metadata. Call it
-        after `NamespaceNotFound`, which means that the database is new or was flushed.
+        """Starts fetching the namespace `name` from the catalog, and returns the retryable error to report meanwhile.
+        Call it after `NamespaceNotFound`, which means that the database is new or was flushed.
 
         A missing namespace is created only if `on_created` is given, which then gets the error of that attempt or None.
-        Returns the retryable error to report until all this has finished.
         """
         is_missing = [False]
 
@@ -150,8 +141,6 @@ class Databases:
         )
 
     def _on_refreshed(self, name: str, error: RaftCacheError | None) -> None:
-        """Notes that looking up or creating the namespace `name` of a Redis database has finished. It keeps the text of
-        `error`, if any, to tell later commands why the database is not ready.
-        """
+        """Ends a refresh, and keeps its `error` to tell later commands why the database is not ready."""
         self._refreshing.discard(name)
         self._refresh_errors[name] = "" if error is None else error.message

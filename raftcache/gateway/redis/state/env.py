@@ -27,9 +27,7 @@ class CallbackLoop(Protocol):
 
 
 class RedisEnv:
-    """What every part of a node's Redis server depends on: the gateway, the node and its RPCs,
-    the client limits, the settings, the event loop, the counters and the slow log.
-    """
+    """What every part of a node's Redis server depends on."""
 
     def __init__(
         self,
@@ -40,9 +38,7 @@ class RedisEnv:
         loop: CallbackLoop,
         on_turn: Callable[[], None],
     ) -> None:
-        """Bundles what the parts of a node's Redis server share, with fresh counters. `on_turn` does the server's
-        pending work: the event loop calls it after `schedule`, and it must clear `scheduled`.
-        """
+        """`on_turn` does the server's pending work after `schedule`, and must clear `scheduled`."""
         self.gateway: Gateway = gateway
         self.node = node
         self.node_id: NodeId = node.node
@@ -59,9 +55,7 @@ class RedisEnv:
         self._on_turn = on_turn
 
     def schedule(self) -> None:
-        """Makes the Redis server process its pending work in the next event-loop iteration. Repeated calls have no
-        further effect.
-        """
+        """Makes the Redis server do its pending work in the next event-loop iteration. It is idempotent."""
         if not self.scheduled:
             self.scheduled = True
             self.loop.call_soon(self._on_turn)

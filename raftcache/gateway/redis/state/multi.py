@@ -17,9 +17,7 @@ QUEUED_BYTES_MAX: Final = 64 << 20
 
 
 class MultiState:
-    """One client's transaction before EXEC: the keys that it has watched, and the commands that it has queued since
-    MULTI.
-    """
+    """The keys that a client has watched, and the commands that it has queued since MULTI."""
 
     def __init__(self) -> None:
         self.open = False
@@ -40,7 +38,7 @@ class MultiState:
         self.sizes = SlotSizes()
         """The estimated size of the queued commands in each slot."""
         self.divider = ""
-        """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
+        """The name of the first queued command that divides EXEC into phases, such as a SELECT that is not last."""
         self.held_bytes = 0
         """The memory of the queued commands and the watched keys."""
 
@@ -60,9 +58,7 @@ class MultiState:
         return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
 
     def queue(self, call: CommandCall) -> Steps:
-        """Adds a command to the transaction, yielding while it counts the keys. Raises: `CommandError` if the queued
-        commands would be too large.
-        """
+        """Adds a command to the transaction. Raises: `CommandError` beyond `QUEUED_BYTES_MAX`."""
         size = self.held_bytes + command_memory(call.arguments)
         if size > QUEUED_BYTES_MAX:
             raise CommandError(f"ERR the commands of a MULTI may take at most {QUEUED_BYTES_MAX} bytes: split it")

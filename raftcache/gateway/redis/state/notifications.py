@@ -33,9 +33,7 @@ from raftcache.statemachine.tables.changes import Change, ChangeKind
 DEFAULT_EVENT_FLAGS: Final = "AKE"
 """The value of notify-keyspace-events at a start: all events, because they cost nothing while nobody subscribes."""
 CHECK_SECONDS: Final = 0.1
-"""The interval at which the watcher is checked and reopened. It is one Raft tick, because an earlier retry would not
-help.
-"""
+"""The interval at which the watcher is checked and reopened: one Raft tick, as an earlier retry would not help."""
 QUEUED_BYTES_MAX: Final = 1 << 20
 EVENT_BYTES: Final = 128
 """The memory of a queued event, without its key."""
@@ -63,9 +61,7 @@ def _events_of(change: Change) -> list[tuple[str, bytes]]:
 
 
 class KeyspaceNotifier:
-    """Publishes Redis keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node. It learns of
-    them from one watcher, an internal subscription to the changes of all keys of the cluster.
-    """
+    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node."""
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
         self.event_flags: str = DEFAULT_EVENT_FLAGS
@@ -81,9 +77,7 @@ class KeyspaceNotifier:
         self._watcher: tuple[WatchHub, Watcher] | None = None
         """The open watcher and the service that runs it, or None."""
         self._position = ""
-        """The watch position up to which all changes have been queued for delivery. It is empty until a watcher is
-        established.
-        """
+        """The watch position up to which all changes are queued for delivery, or "" until a watcher is established."""
         self._ahead_of_metadata = False
         """Whether the watcher has reported a namespace that is not in this node's cluster metadata yet. It is then
         reopened at `_position`.
@@ -103,11 +97,8 @@ class KeyspaceNotifier:
         self.event_flags = flags
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:
-        """Prepares a subscription to keyspace events: starts following the changes of all keys if necessary, and calls
-        `done(None)` once every later change is sure to be delivered.
-
-        If that is not so by the deadline, `done` gets an error. Raises: `Unavailable` if this node belongs to no
-        cluster.
+        """Starts the watcher if necessary. `done` gets None once every later change is sure to be delivered, or an
+        error at the deadline. Raises: `Unavailable` if this node belongs to no cluster.
         """
         env = self._env
         env.node.require_engine()
@@ -119,10 +110,7 @@ class KeyspaceNotifier:
             self._maintain_watcher()
 
     def _maintain_watcher(self) -> None:
-        """Keeps the watcher (the internal feed of all key changes) open while clients subscribe to keyspace events, and
-        ends it when none does. It repeats periodically meanwhile, and also fails subscriptions that have waited past
-        their deadline.
-        """
+        """Keeps the watcher open for as long as clients need it, and fails the subscriptions that have timed out."""
         env = self._env
         while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
             self._waiting.popleft()[1](Unavailable("subscribing to keyspace events needs a leader for every shard"))
@@ -151,23 +139,16 @@ class KeyspaceNotifier:
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
     def accepts_events(self) -> bool:
-        """Returns whether more key changes may be delivered now. They may not while too many keyspace events wait for
-        delivery, or after a change to a database that this node has not heard of yet.
-        """
         return not self._ahead_of_metadata and self._queued_bytes < QUEUED_BYTES_MAX
 
     def created(self, position: str) -> None:
-        """Notes that the feed of key changes is established, and confirms the subscriptions to keyspace events that
-        waited for it. `position` is the token from which the feed can be resumed.
-        """
+        """Confirms the subscriptions that have waited for the watcher."""
         self._position = position
         while self._waiting:
             self._waiting.popleft()[1](None)
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Queues a keyspace event for each change to a key of a Redis database that `notify-keyspace-events` selects.
-        `position` is the token from which the feed of changes can be resumed after them.
-        """
+        """Queues the events that `event_flags` selects for the changes to keys of Redis databases."""
         flags = self.event_flags
         try:
             unheard_of = self._databases.catalog.cached().next_number
@@ -194,9 +175,7 @@ class KeyspaceNotifier:
             self._pubsub.enqueue(self._deliver(found, flags), size, partial(self._on_delivered, size))
 
     def _deliver(self, events: list[tuple[int, bytes, bytes]], flags: str) -> Steps:
-        """Publishes each `(database, key, event)` to this node's subscribers, on the keyspace and keyevent channels
-        that `flags` enable. It yields between steps.
-        """
+        """Publishes each `(database, key, event)` on the keyspace and keyevent channels that `flags` enable."""
         deliver = self._pubsub.deliver
         for database, key, event in events:
             subject = (DATABASE_NAMESPACES[database], key)
@@ -207,33 +186,24 @@ class KeyspaceNotifier:
         return None
 
     def _on_delivered(self, size: int, result: object) -> None:
-        """Stops counting the `size` bytes of keyspace events that were delivered to subscribers, and resumes the feed
-        of key changes if it was paused for them.
-        """
+        """Stops counting `size` bytes of delivered events, and resumes the watcher if it has paused for them."""
         self._queued_bytes -= size
         if self._watcher is not None and self.accepts_events():
             self._watcher[0].resume(self._watcher[1])
 
     def progressed(self, position: str) -> None:
-        """Records `position`, the token from which the feed of key changes would be resumed after an interruption, so
-        that no keyspace event is lost or repeated.
-        """
         if not self._ahead_of_metadata:
             self._position = position or self._position
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Notes that the feed of key changes behind the keyspace events has ended. It is reopened from the token
-        `position`, unless `error` is permanent: then the subscribers are disconnected.
-        """
+        """Lets the watcher be reopened at `position`, or disconnects the subscribers if `error` is permanent."""
         self.progressed(position)
         self._watcher, self._ahead_of_metadata = None, False
         if error is not None and not error.retryable:
             self._disconnect_subscribers(error)
 
     def _disconnect_subscribers(self, error: RaftCacheError) -> None:
-        """Disconnects every client that subscribes to keyspace events, and logs `error` as the reason. That is how
-        Redis clients learn that they have missed events.
-        """
+        """Disconnects all subscribers to keyspace events, and logs `error` as the reason."""
         self._position = ""
         for client in list(self._connected.values()):
             if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):

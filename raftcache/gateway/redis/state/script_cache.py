@@ -7,9 +7,7 @@ from collections import OrderedDict
 from typing import Final
 
 SCRIPT_CACHE_BYTES_MAX: Final = 32 << 20
-"""The size of a node's script cache, enough for about 25,000 scripts of 1 KiB. After NOSCRIPT, clients send the source
-again.
-"""
+"""The size of the cache, enough for about 25,000 scripts of 1 KiB. After NOSCRIPT, clients send the source again."""
 SCRIPT_OVERHEAD_BYTES: Final = 256
 """The memory of one cached script without its source."""
 
@@ -26,9 +24,7 @@ class ScriptCache:
         self._bytes = 0
 
     def get(self, user: int, name: bytes) -> bytes | None:
-        """Returns the source of the user's script whose SHA-1 is `name`, and marks it as used. Returns None if it is not
-        cached.
-        """
+        """Returns the user's script with the SHA-1 `name` and marks it as used, or returns None."""
         sources = self._sources.get(user)
         if sources is None or name not in sources:
             return None

@@ -13,9 +13,7 @@ from raftcache.node.namespaces import NamespaceUpdater
 
 
 class RedisServices:
-    """The state that all Redis clients of a node share: the databases, pub/sub, keyspace events, the cluster topology
-    and the list of connected clients.
-    """
+    """The state that all Redis clients of a node share."""
 
     def __init__(self, env: RedisEnv, catalog: NamespaceUpdater) -> None:
         self.env = env
@@ -28,16 +26,13 @@ class RedisServices:
         env.gateway.authorizer.subscribe(self._on_rights_changed)
 
     def _on_rights_changed(self) -> None:
-        """Schedules every Redis connection to check its credentials and subscriptions again, because rights may have
-        changed.
-        """
+        """Makes every connection check its login and subscriptions again."""
         for client in self.connected.values():
             client.connection.request_turn()
 
     def refresh_database(self, client: ClientState, name: str = "") -> RaftCacheError:
-        """Starts fetching the namespace `name`, by default that of the client's database, after `NamespaceNotFound`.
-        Returns the retryable error to report meanwhile. It creates a missing database if the client's user has a right
-        in it.
+        """Calls `Databases.refresh` for the namespace `name`, by default the client's. A missing database is created if
+        the client's user has a right in it.
         """
         name, access = name or client.namespace, client.access
         audit = partial(access.record_change, "redis.create_database", f"namespace {name}")

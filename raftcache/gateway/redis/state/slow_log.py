@@ -22,9 +22,7 @@ ARGUMENTS_SHOWN_MAX: Final = 32
 ARGUMENT_SHOWN_BYTES_MAX: Final = 128
 """The most bytes that an entry keeps of one argument, as in Redis."""
 NEVER_NS: Final = 1 << 61
-"""A threshold of the slow log that no command reaches. It is small enough for compiled code to compare it as a machine
-word.
-"""
+"""A threshold that no command reaches. It is small enough for compiled code to compare it as a machine word."""
 
 _WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.acl", "redis.config|set"])
 """The commands whose arguments are never kept, because they may hold a password."""
@@ -56,9 +54,7 @@ class SlowLog:
         self.entries: deque[SlowCommand] = deque()
         """The entries, newest first."""
         self.threshold_us = 0
-        """Redis' setting `slowlog-log-slower-than`: the duration in microseconds from which a command is logged. A
-        negative value switches the log off.
-        """
+        """Redis' setting `slowlog-log-slower-than`. A negative value switches the log off."""
         self.threshold_ns = 0
         """The shortest duration of a command that is logged, or `NEVER_NS`."""
         self.entries_max = 0
@@ -70,9 +66,7 @@ class SlowLog:
         self._set(LENGTH, 128)
 
     def add(self, method: str, arguments: list[bytes], took_ns: int, user_id: int, address: str, name: bytes) -> None:
-        """Logs a call of the command `method`, such as `redis.get`, unless it is unknown.
-        `arguments` come from `shortened`, and `address` and `name` are those of the client.
-        """
+        """Logs a command unless it is unknown. `arguments` come from `shortened`, and `name` is the client's."""
         if method == _UNKNOWN:
             return
         if method in _WITH_SECRETS:
@@ -90,10 +84,7 @@ class SlowLog:
         return {THRESHOLD: str(self.threshold_us), LENGTH: str(self.entries_max)}
 
     def set_on_all_nodes(self, name: str, value: int, done: Callable[[], None]) -> None:
-        """Sets the slow log's setting `name` to `value` on all running nodes, and then calls `done`.
-
-        Raises: `Unavailable` if this node belongs to no cluster.
-        """
+        """Changes a setting on all running nodes, and then calls `done`. Raises: `Unavailable` outside a cluster."""
         self._changes.send((name, value), lambda _: done())
 
     def _set(self, name: str, value: int) -> None:

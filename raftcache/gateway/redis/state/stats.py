@@ -34,24 +34,21 @@ class RedisStats:
         self.input_bytes = 0
         self.output_bytes = 0
         self.connections_total = 0
-        """The number of connections since the process started. The newest has this number as its client id."""
+        """The number of connections since the process started. It is a part of the newest client's id."""
         self.rejected_connections = 0
         self.evicted_clients = 0
         self.error_replies = 0
         self.errors: dict[bytes, int] = {}
         """The number of error replies by error code, such as `ERR`."""
         self.commands: dict[str, CommandStats] = {}
-        """The statistics of each command, by `Command.method`."""
+        """The statistics of each command, by `RedisCommand.method`."""
         self._second = 0
         """The second of the monotonic clock in which the last call finished."""
         self._calls_in_second = 0
         self._calls_in_second_before = 0
 
     def count_calls(self, method: str, count: int, *, begun_ns: int, now_ns: int) -> None:
-        """Adds `count` finished calls of the Redis command `method` to the statistics.
-
-        Each call counts with the duration from `begun_ns` to `now_ns`, both monotonic times in nanoseconds.
-        """
+        """Counts `count` finished calls of `method`, each of which has lasted from `begun_ns` to `now_ns`."""
         command = self.commands.get(method)
         if command is None:
             command = self.commands[method] = CommandStats()
@@ -69,9 +66,7 @@ class RedisStats:
             self.errors[prefix] = self.errors.get(prefix, 0) + 1
 
     def count_lookup(self, operation: KeyOperation, result: Result) -> None:
-        """Counts INFO's keyspace hit or miss for a Redis command that ran as one operation of the state machine. Writes
-        count only if they return the previous value.
-        """
+        """Counts the hit or miss of a single operation. A write counts only if it returns the previous value."""
         if isinstance(result, GetResult):
             found = result.entry is not None
         elif isinstance(operation, (Put, Delete)) and operation.return_previous and isinstance(result, WriteResult):

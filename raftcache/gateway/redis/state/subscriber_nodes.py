@@ -91,7 +91,9 @@ class SubscriberNodes:
         self.start_timer()
 
     def check_lease(self) -> None:
-        """Disconnects this node's subscribers if its lease has ended. A sole grantor cannot be left out, and keeps them."""
+        """Disconnects this node's subscribers if its lease has ended. A node that is the only grantor keeps them,
+        because no count can leave it out.
+        """
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
         if has_ended and self._has_subscribers() and self._grantors() != [self._env.node_id]:
             self._disconnect_all()
@@ -121,8 +123,8 @@ class SubscriberNodes:
         return [] if catalog is None else sorted([each.node for each in catalog.voters()])
 
     def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool = False) -> None:
-        """Renews this node's lease, or else finds the nodes that may have one, which `done` gets. It is called only if a
-        majority responds.
+        """Renews this node's lease, or else finds the nodes that may have one. `done` gets those nodes, and is called
+        only if a majority responds.
         """
         grantors = self._grantors()
         responses: list[list[NodeId]] = []
@@ -157,9 +159,8 @@ class SubscriberNodes:
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
     def query(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
-        """Sends a `message` that has no effect. `done` gets the responses of all nodes with subscribers, or `Unavailable`.
-
-        Raises: `Unavailable` if this node belongs to no cluster.
+        """Sends a `message` that has no effect. `done` gets the responses of all nodes with subscribers, or
+        `Unavailable`. Raises: `Unavailable` if this node belongs to no cluster.
         """
         self._env.node.require_engine()
         request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=True)
@@ -168,10 +169,8 @@ class SubscriberNodes:
         self.start_timer()
 
     def send_once(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
-        """Sends `message` to every node, at most once and in order. `done` gets the responses of all nodes with subscribers
-        that it has reached, or `OutcomeUnknown`.
-
-        Raises: `Unavailable` if this node belongs to no cluster.
+        """Sends `message` to every node, at most once and in order. `done` gets the responses of all nodes with
+        subscribers that it has reached, or `OutcomeUnknown`. Raises: `Unavailable` if this node belongs to no cluster.
         """
         request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False)
         request.missing = {*self._env.node.require_engine().metadata.nodes, self._env.node_id}

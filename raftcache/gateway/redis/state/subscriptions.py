@@ -44,9 +44,7 @@ PATTERN: Final = b"p"
 SHARDED: Final = b"s"
 
 BACKLOG_BYTES_MAX: Final = 32 << 20
-"""A subscriber with more unsent bytes than this is disconnected. It is Redis' default `client-output-buffer-limit` for
-subscribers.
-"""
+"""A subscriber with more unsent bytes is disconnected. It is Redis' default `client-output-buffer-limit pubsub`."""
 SUBSCRIPTION_BYTES: Final = 400
 """The memory of one subscription without its name: a dictionary, and an entry in two others."""
 COMPILED_BYTES_PER_BYTE: Final = 32
@@ -62,9 +60,7 @@ def encode_push(parts: list[object], protocol: int) -> bytes:
 
 
 class PubSub:
-    """The pub/sub service of one node. It keeps the subscriptions of the node's Redis clients, publishes messages to
-    all nodes, and delivers incoming messages to local subscribers.
-    """
+    """Keeps the subscriptions of this node's clients, publishes to all nodes, and delivers incoming messages."""
 
     def __init__(self, env: RedisEnv, connected: dict[int, ClientState]) -> None:
         self.keyspace_subscriptions = 0
@@ -97,9 +93,7 @@ class PubSub:
             client.connection.quit()
 
     def subscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
-        """Subscribes `client` to the channel or pattern `name`, unless it is subscribed already. `kind` is `PLAIN`,
-        `PATTERN` or `SHARDED`. `SubscriberNodes.acquire_lease` must have succeeded.
-        """
+        """Subscribes `client` to `name`, unless it already is. `SubscriberNodes.acquire_lease` must have succeeded."""
         if name in client.subscriptions.get(kind, {}):
             return
         if kind == PATTERN and name not in self._subscribers[PATTERN]:
@@ -122,9 +116,7 @@ class PubSub:
             self._remove(client, kind, name)
 
     def unsubscribe_all(self, client: ClientState) -> None:
-        """Ends all subscriptions of `client`. It gets no further message, and its table entries are removed in the
-        background.
-        """
+        """Ends all subscriptions of `client` at once. The lookup tables are cleaned up in the background."""
         if client.withheld:
             client.charge(-sum([len(each[2]) for each in client.withheld]))
             client.withheld.clear()
@@ -134,9 +126,7 @@ class PubSub:
             self._env.pacer.start(self._remove_all(client, subscriptions))
 
     def check_subscriptions(self, client: ClientState) -> Steps:
-        """Disconnects `client` if its user has lost the right to one of its subscriptions, or this node can no longer
-        check that. It yields after each subscription.
-        """
+        """Disconnects `client` if it has lost the right to a subscription, or this node can no longer check that."""
         access = client.access
         for kind, names in list(client.subscriptions.items()):
             for name in list(names):
@@ -151,9 +141,7 @@ class PubSub:
         return None
 
     def _remove_all(self, client: ClientState, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
-        """Removes a client's ended `subscriptions` (names by kind) from the node's lookup tables, and yields after each
-        so that many do not stall the event loop.
-        """
+        """Removes a client's ended `subscriptions` from the lookup tables."""
         for kind, names in subscriptions.items():
             for name in names:
                 self._remove(client, kind, name)
@@ -220,16 +208,12 @@ class PubSub:
         self._broadcast(messages, done)
 
     def publish_in_background(self, messages: list[bytes]) -> None:
-        """Publishes messages without waiting for their delivery, and ignores errors. It is for scripts, whose reply
-        stands whatever becomes of their messages.
-        """
+        """Publishes a script's messages without waiting. It ignores errors, because the script's reply stands."""
         with suppress(RaftCacheError):
             self._broadcast(messages, lambda _: None)
 
     def _broadcast(self, messages: list[bytes], done: Callable[[object], None]) -> None:
-        """Sends packed pub/sub messages to all nodes, this one included, and calls `done` with the total number of
-        subscribers that received them.
-        """
+        """Does what `publish` does, without the check for overload."""
 
         def add_up(outcome: list[int] | RaftCacheError) -> None:
             done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
@@ -237,9 +221,7 @@ class PubSub:
         self.nodes.send_once(PUBLISH, messages, add_up)
 
     def _on_messages(self, from_node: NodeId, messages: list[bytes], done: OnResponse[int]) -> None:
-        """Queues the messages that a node has published for delivery to this node's subscribers. It drops them if the
-        queue is too large.
-        """
+        """Serves `PUBLISH`: queues the messages for delivery, or drops them if the queue is too large."""
         self.nodes.check_lease()
         if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 2:
             reason = "a published message was dropped: undelivered messages hold half of the memory for requests"
@@ -257,53 +239,39 @@ class PubSub:
         return receivers[0]
 
     def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
-        """Queues a generator that delivers published messages. It runs after all earlier ones, and `done` gets its
-        result or error.
-
-        `size` is the memory of the messages in bytes, which is counted for as long as they are queued.
-        """
+        """Queues a `delivery` whose messages take `size` bytes. `done` gets its result or error."""
         self._queue.append((delivery, size + DELIVERY_BYTES, done))
         self._count_queued(size + DELIVERY_BYTES)
         self._maybe_drain()
 
     def _maybe_drain(self) -> None:
-        """Starts delivering the queued pub/sub messages to this node's subscribers, unless that is running already or
-        the queue is empty.
-        """
+        """Starts `_drain`, unless it is running or the queue is empty."""
         if self._queue and not self._draining:
             self._draining = True
             self._env.pacer.run(self._drain(), self._on_drained)
 
     def _drain(self) -> Steps:
-        """Delivers the queued pub/sub messages to this node's subscribers in order, yielding between steps, until the
-        queue is empty.
-        """
+        """Runs the queued deliveries in order."""
         while self._queue:
             result = yield from self._queue[0][0]
             self._end_delivery(result)
         return None
 
     def _on_drained(self, error: object) -> None:
-        """Handles the end of a run through the queue of pub/sub deliveries. If the current delivery raised `error`, it
-        fails that one, and continues with the rest of the queue.
-        """
+        """Fails the current delivery if it has raised `error`, and continues with the rest of the queue."""
         if error is not None and self._queue:
             self._end_delivery(error)
         self._draining = False
         self._maybe_drain()
 
     def _end_delivery(self, result: object) -> None:
-        """Removes the finished delivery of pub/sub messages from the head of the queue, stops counting its memory, and
-        passes `result`, which may be an error, to its callback.
-        """
+        """Removes the first delivery from the queue, and passes its result or error to its callback."""
         _, size, done = self._queue.popleft()
         self._count_queued(-size)
         done(result)
 
     def _count_queued(self, size: int) -> None:
-        """Adds `size` bytes, which may be negative, to the memory of undelivered pub/sub messages and to the node's
-        total of bytes in flight.
-        """
+        """Counts `size` more bytes, or fewer if it is negative, as queued and as in flight."""
         self._queued_bytes += size
         self._env.gateway.in_flight.bytes += size
 
@@ -341,9 +309,7 @@ class PubSub:
     def _push_to_subscribers(
         self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
     ) -> Steps:
-        """Pushes the message `parts` to each subscriber of the channel or pattern `name` that may read `subject` (see
-        `deliver`), and adds their number to `receivers[0]`. It yields after each, and disconnects those that are too far behind.
-        """
+        """Does the work of `deliver` for the subscribers of one channel or pattern `name`."""
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):
             connection = client.connection

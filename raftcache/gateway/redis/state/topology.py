@@ -89,9 +89,7 @@ class ScanCursors:
 
 
 class TopologyNode:
-    """A node that serves Redis Cluster clients, as CLUSTER NODES lists it: a master with slots, or a replica of one
-    master.
-    """
+    """A node with a cluster port as CLUSTER NODES lists it: a master with slots, or a replica of one master."""
 
     def __init__(self, node: NodeId, address: str) -> None:
         self.node = node
@@ -104,9 +102,7 @@ class TopologyNode:
         """The master whose replica this node is listed as. Only a node without shards of its own has one."""
 
     def ranges(self) -> list[tuple[int, int]]:
-        """Returns the node's slot ranges in order, as `(first, last)` with both ends included, which is how Redis lists
-        them.
-        """
+        """Returns the node's slot ranges in order, as Redis lists them: `(first, last)` with both ends included."""
         return sorted([(lo, hi - 1) for shard in self.shards for lo, hi in shard.ranges])
 
 
@@ -116,17 +112,13 @@ def redis_node_id(node: NodeId) -> str:
 
 
 class RedisTopology:
-    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED. It polls all nodes for the
-    addresses at which they serve Redis Cluster clients, and for the shards that they lead.
-    """
+    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED."""
 
     def __init__(self, env: RedisEnv, databases: Databases) -> None:
         self.members: dict[NodeId, TopologyNode] = {}
         """The nodes with a cluster port that responded to the last poll."""
         self.leaders: dict[ShardId, TopologyNode] = {}
-        """The node to redirect to for each shard. It has only shards that are really led by another node with a cluster
-        port.
-        """
+        """The target of MOVED for each shard that is really led by another node with a cluster port."""
         self.own_shards: set[ShardId] = set()
         """The shards for which this node is listed as the master."""
         self.own_slots = 0
@@ -144,9 +136,7 @@ class RedisTopology:
         self._is_agreed = False
         """Whether all other members had the same checksum in the last poll."""
         self._minority_since_ns: int | None = None
-        """The time since which only a minority of the nodes responds and some shard has no leader among them, or
-        None.
-        """
+        """The time since which only a minority responds and some shard has no leader among those nodes, or None."""
         self._built_from: tuple[dict[NodeId, TopologyReport], RoutingTable | None] = {}, None
         """The responses and the routing table from which the topology was last built."""
         self._slot_owners: Sequence[ShardId] = ()
@@ -155,9 +145,7 @@ class RedisTopology:
         self._poll = Broadcast(env.node, POLL_TOPOLOGY, self._describe_self)
 
     def advertise(self, address: str) -> None:
-        """Announces that this node serves Redis Cluster clients at `address`, and starts polling the other nodes for
-        their addresses and the shards that they lead.
-        """
+        """Announces this node's cluster port at `address`, and starts polling."""
         self._address = address
         self._poll_periodically()
 
@@ -167,9 +155,7 @@ class RedisTopology:
         return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
 
     def is_outdated(self) -> bool:
-        """Returns whether this node's table of slot owners has changed since it last finished polling all nodes for the
-        Redis Cluster topology.
-        """
+        """Returns whether the owners of slots have changed since the last poll."""
         return self._slot_owners is not self._env.gateway.routes.slot_owners()
 
     def is_settled(self) -> bool:
@@ -184,10 +170,8 @@ class RedisTopology:
         return self._minority_since_ns is not None
 
     def refresh(self, done: Callable[[], None]) -> None:
-        """Asks all nodes for their Redis Cluster address and the shards that they lead, and calls `done` when the
-        topology has been updated from their responses. Concurrent callers share one poll.
-
-        Raises: `Unavailable` if this node belongs to no cluster.
+        """Polls all nodes, and calls `done` when the topology is updated. Concurrent callers share one poll. Raises:
+        `Unavailable` if this node belongs to no cluster.
         """
         self._env.node.require_engine()
         self._waiting.append(done)
@@ -195,9 +179,7 @@ class RedisTopology:
             self._poll.send(None, self._on_responses)
 
     def _poll_periodically(self) -> None:
-        """Asks all nodes which shards they lead, now and every `POLL_INTERVAL_MS`, to keep the targets of MOVED
-        current. Errors are ignored.
-        """
+        """Polls all nodes now and every `POLL_INTERVAL_MS`, to keep the targets of MOVED current."""
         self._env.loop.call_later(POLL_INTERVAL_MS / 1000, self._poll_periodically)
         with suppress(RaftCacheError):
             self.refresh(lambda: None)
@@ -212,9 +194,7 @@ class RedisTopology:
         return TopologyReport(self._address, self._checksum, led)
 
     def _on_responses(self, responses: dict[NodeId, TopologyReport]) -> None:
-        """Ends a poll of all nodes: rebuilds the Redis Cluster topology if anything has changed since the last poll,
-        and calls the callbacks that waited for it.
-        """
+        """Ends a poll: rebuilds the topology if anything has changed, and calls the waiting callbacks."""
         table, self._slot_owners = self._env.gateway.routes.table(), self._env.gateway.routes.slot_owners()
         if responses != self._built_from[0] or table is not self._built_from[1]:
             self._rebuild(responses, table)
@@ -224,9 +204,7 @@ class RedisTopology:
             done()
 
     def _rebuild(self, responses: dict[NodeId, TopologyReport], table: RoutingTable) -> None:
-        """Builds the Redis Cluster topology (masters, replicas and their slots) from each node's address and the
-        shards that it leads.
-        """
+        """Derives the masters, their slots and their replicas from the responses to a poll."""
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
         checksums: set[int | None] = set()
@@ -252,9 +230,7 @@ class RedisTopology:
         self._is_agreed = checksums <= {self._checksum}
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
-        """Returns the shards as cluster clients are told of them: all `shards` or, if database 0 is pinned, only its
-        shard with all slots.
-        """
+        """Returns all `shards` or, if database 0 is pinned, only its shard as the owner of all slots."""
         namespace = self._databases.number_of(namespace_of_database(0))
         if namespace is None or not is_pinned(namespace):
             return shards
