@@ -59,9 +59,7 @@ class TrackingClient:
     """The state of CLIENT TRACKING for one Redis client. It collects the client's invalidations and sends them."""
 
     def __init__(self, client: ClientState, connected: dict[int, ClientState], options: TrackingOptions) -> None:
-        """Creates the CLIENT TRACKING state of a Redis client. `connected` has all Redis clients of the node by id,
-        because the option REDIRECT sends this client's invalidations to one of them.
-        """
+        """`connected` has the node's clients by id, among which the option REDIRECT names the receiver."""
         self.client = client
         self.options = options
         self.reader = 0
@@ -111,9 +109,7 @@ class TrackingClient:
         self._own_values.pop(hash(key), None)
 
     def forget_own_values(self) -> None:
-        """Forgets the values that the client has set, so that it is told of the next changes of those keys despite
-        the option NOLOOP.
-        """
+        """Forgets the values that the client has set, so that it is told of their changes despite NOLOOP."""
         self._own_values.clear()
 
     def is_own_change(self, key: DatabaseKey, change: Change) -> bool:
@@ -131,9 +127,7 @@ class TrackingClient:
         return self.client.access.permissions.in_namespace(namespace).readable
 
     def has_null_queued(self) -> bool:
-        """Returns whether a message is queued that tells the client to empty its cache, which makes the invalidation
-        of single keys needless.
-        """
+        """Returns whether the null invalidation is queued, which makes invalidating single keys needless."""
         return self._collecting is not None and self._collecting.is_null
 
     def invalidate(self, key: DatabaseKey) -> None:
@@ -204,9 +198,7 @@ class TrackingClient:
         return access.usable, access.permissions.user_id, access.permissions.rights
 
     def _schedule_retry(self) -> None:
-        """Schedules another attempt to send the queued invalidations, because the rights of the client that receives
-        them are not known yet.
-        """
+        """Schedules another call of `send_invalidations`, because the receiver's rights are not known yet."""
 
         def retry() -> None:
             self._retry_scheduled = False
@@ -218,13 +210,13 @@ class TrackingClient:
 
 
 def may_redirect(client: ClientState, *, receiver: ClientState) -> bool:
-    """Returns whether `receiver` may get the invalidations of `client`: both have the same user, or access control is off."""
+    """Returns whether `receiver` has the same user as `client`, or access control is off."""
     is_same_user = receiver.access.permissions.user_id == client.access.permissions.user_id
     return is_same_user or not client.env.gateway.authorizer.enabled
 
 
 def _push(receiver: ClientState, parts: list[object]) -> None:
-    """Pushes a message to `receiver`, or disconnects it if it has left too much unread. Clients then drop their copies."""
+    """Pushes a message to `receiver`, or disconnects it if it is too far behind. Clients then drop their copies."""
     connection = receiver.connection
     if connection.buffered_bytes() > BACKLOG_BYTES_MAX:
         reason = f"a receiver of invalidations is more than {BACKLOG_BYTES_MAX} bytes behind"

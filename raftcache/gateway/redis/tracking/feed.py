@@ -26,9 +26,8 @@ from raftcache.statemachine.operations import CountKeys
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 START_NS_MAX: Final = 500 * NS_PER_MS
-"""How long the reads of tracking clients wait until the node has begun to watch their database for changes. That
-needs one read of each shard, so a longer wait means that a shard has no leader, which must not hold up the reads of
-the others.
+"""How long reads wait for a feed to start. That needs one read of each shard, so a longer wait means that a shard has
+no leader, which must not hold up the reads of the others.
 """
 PROBE_INTERVAL_NS: Final = NS_PER_SECOND
 """How often the node asks a shard whether a tracked database was flushed or, while it cannot watch the database,
@@ -48,11 +47,8 @@ class DatabaseFeed:
         on_changes: Callable[[str, list[Change]], Steps],
         on_gap: Callable[[str, list[TrackingClient]], Steps],
     ) -> None:
-        """Creates the feed of the database in `namespace`, which starts with the first call of `maintain`.
-
-        Both callbacks get that name, and return work to be run in steps. A gap is a period in which changes may be
-        missed. `on_gap` is called when one begins, with the clients that have read from the database, and with an empty
-        list while it lasts and when it ends.
+        """Both callbacks get `namespace`. `on_gap` gets the database's readers when a gap begins, and an empty list
+        while it lasts and when it ends. The feed starts with the first call of `maintain`.
         """
         self.is_live = False
         """Whether the database is being watched, so that no change from now on is missed without notice."""
@@ -72,15 +68,11 @@ class DatabaseFeed:
         self._probe_due_ns = 0
 
     def is_starting(self) -> bool:
-        """Returns whether the watch of the database is still starting, so that a tracking client's read should wait
-        for it.
-        """
+        """Returns whether the feed is still starting, so that a tracking client's read should wait for it."""
         return not self.is_live and self._env.gateway.clock.monotonic_ns() < self._starting_until_ns
 
     def maintain(self) -> None:
-        """Starts to watch the database for changes, if no watch is open or the database was flushed. It must be
-        called periodically.
-        """
+        """Opens a watcher if there is none or the database was flushed. It must be called periodically."""
         number, now_ns = self._databases.number_of(self._namespace), self._env.gateway.clock.monotonic_ns()
         if number != self._number:
             self.close()
@@ -104,30 +96,26 @@ class DatabaseFeed:
         self._env.gateway.node.submit([probe], CallbackSink(partial(self._on_probed, number)))
 
     def _on_probed(self, number: int, reply: Reply) -> None:
-        """Ends the watcher, and refreshes the cluster metadata, if a shard replies that the namespace `number` is gone."""
+        """Ends the watcher and refreshes the cluster metadata if the shard no longer has the namespace `number`."""
         if number == self._number and isinstance(failure_of(reply), NamespaceNotFound):
             self.close()
             self._databases.refresh(self._namespace, None)
 
     def close(self) -> None:
-        """Stops watching the database, if it is watched, and reports that changes may be missed until `maintain`
-        starts the next watch.
-        """
+        """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started the next."""
         if self._watcher is not None:
             self._watcher[0].end(self._watcher[1])
 
     def _report_gap(self, readers: list[TrackingClient]) -> None:
-        """Tells the feed's owner that changes may have been missed, which concerns the cached keys of `readers`."""
         self._env.pacer.start(self._on_gap(self._namespace, readers))
 
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
     def accepts_events(self) -> bool:
-        """Returns whether the last batch of changes has been handled."""
         return not self._busy
 
     def created(self, position: str) -> None:
-        """Notes that all changes are reported from now on, and tells the owner that earlier ones may have been missed."""
+        """Reports the end of the gap."""
         self.is_live, self._starting_until_ns = True, 0
         self._report_gap([])
 
@@ -137,7 +125,7 @@ class DatabaseFeed:
         self._env.pacer.run(self._on_changes(self._namespace, events.changes), self._on_handled)
 
     def _on_handled(self, error: object) -> None:
-        """Resumes the watcher after a batch of changes. If `error` is not None, changes were lost, and it ends instead."""
+        """Resumes the watcher after a batch of changes, or ends it if an `error` has lost some of them."""
         self._busy = False
         if error is not None:
             self._env.loop.call_soon(self.close)
@@ -148,7 +136,7 @@ class DatabaseFeed:
         """Does nothing, because the watcher is never resumed from a position."""
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Tells the feed's owner that changes may be missed from now on, because the watcher has ended."""
+        """Reports the beginning of a gap, if the feed was live."""
         was_live, self.is_live, self._watcher = self.is_live, False, None
         if was_live:
             self._report_gap(list(self.readers))

@@ -30,9 +30,7 @@ DatabaseKey = tuple[str, bytes]
 
 @dataclass(slots=True)
 class _TrackedKey:
-    """The clients that may have cached one key, with their users, and the time by which the key has expired, in
-    units of `EXPIRY_PERIOD_NS` (0 for none).
-    """
+    """The readers of one key with their users, and its expiry time in units of `EXPIRY_PERIOD_NS` (0 for none)."""
 
     readers: dict[int, UserId]
     expiry_period: int = 0
@@ -40,9 +38,7 @@ class _TrackedKey:
 
 @dataclass(slots=True)
 class _UserKeys:
-    """The keys that one user's tracking clients have read, least recently read first, each with those clients. It
-    also counts their memory.
-    """
+    """The keys that one user's clients have read, least recently read first, each with its readers."""
 
     readers: OrderedDict[DatabaseKey, set[int]]
     held_bytes: int = 0
@@ -60,7 +56,7 @@ class TrackingTable:
         self._users: dict[UserId, _UserKeys] = {}
         """The tracked keys of each user, with the clients that have read them. Invariant: each user has a key."""
         self._largest_user: UserId = NO_USER
-        """The user who held the most memory at the last search, which is repeated after `_evictions_left` evictions."""
+        """The user who held the most memory at the last search, which is valid for `_evictions_left` evictions."""
         self._evictions_left = 0
         self._expiring: dict[int, dict[DatabaseKey, None]] = {}
         """The keys with a TTL, by `_TrackedKey.expiry_period`. Invariant: no period is empty."""

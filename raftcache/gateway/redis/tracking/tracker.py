@@ -29,13 +29,9 @@ from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
-"""The interval at which broken watches of tracked databases are reopened and expired keys are invalidated. It is one
-Raft tick.
-"""
+"""The interval at which broken feeds are reopened and expired keys are invalidated: one Raft tick."""
 START_POLL_SECONDS: Final = 0.005
-"""The interval at which a tracking client's waiting command checks whether the node has begun to watch its
-databases, which takes about one round trip.
-"""
+"""The interval at which a waiting command checks whether its feeds have started, which takes about a round trip."""
 EARLY_INVALIDATIONS_MAX: Final = 1024
 """The most invalidations that writes through this node queue directly for other clients in one event-loop iteration.
 They take about 2 ms. The rest follow when the database's watch reports the writes.
@@ -85,9 +81,7 @@ class Tracker:
         return tracking
 
     def confirm(self, tracking: TrackingClient, done: Callable[[object], None]) -> None:
-        """Calls `done` with the reply of CLIENT TRACKING ON. With the option BCAST it first waits for the watches of
-        databases that are still starting.
-        """
+        """Calls `done` with the reply of CLIENT TRACKING ON. With BCAST it first waits for feeds that are starting."""
         if tracking.options.bcast and any(feed.is_starting() for feed in self._feeds.values()):
             self._env.loop.call_later(START_POLL_SECONDS, partial(self.confirm, tracking, done))
         else:
@@ -111,9 +105,7 @@ class Tracker:
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def must_wait(self, tracking: TrackingClient, command: RedisCommand[Any]) -> bool:
-        """Returns whether a tracking client's `command` is a read that should wait, because the node is only
-        starting to watch its database for changes.
-        """
+        """Returns whether `command` is a tracked read that should wait, because its database's feed is starting."""
         client = tracking.client
         namespace = client.transaction.selected or client.namespace
         if "readonly" not in command.flags or not tracking.tracks_reads() or not client.access.has_right_in(namespace):
@@ -125,9 +117,7 @@ class Tracker:
     def before_send(
         self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes], key_count: int
     ) -> None:
-        """Enters the keys of a tracking client's read into the table. It must be called before the command is sent.
-        It may be a part of a command such as MGET. `key_count` is the number of keys of the whole command.
-        """
+        """Enters the keys of a tracked read into the table. See `ClientState.before_send`."""
         namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is Needs.EVAL
         if not tracking.reader:
             return
@@ -196,9 +186,7 @@ class Tracker:
                     writer.invalidate(key)
 
     def _invalidate_early(self, key: DatabaseKey, writer: TrackingClient | None) -> None:
-        """Invalidates a `key` that was just written, for the clients other than `writer` that have read it, before
-        the database's watch reports the write. It stops at `EARLY_INVALIDATIONS_MAX`.
-        """
+        """Invalidates `key` ahead of the feed for the readers other than `writer`, up to `EARLY_INVALIDATIONS_MAX`."""
         left = EARLY_INVALIDATIONS_MAX - self._early_invalidations
         for reader in self.table.readers(key)[:left] if left else []:
             if not self._early_invalidations:
@@ -209,9 +197,6 @@ class Tracker:
                 self._notify(key, reader)
 
     def _reset_early_invalidations(self) -> None:
-        """Resets the count of the invalidations that writes have queued directly, which is limited for each
-        event-loop iteration.
-        """
         self._early_invalidations = 0
 
     # --- Changes and gaps ---------------------------------------------------------------------------------------------
@@ -227,9 +212,7 @@ class Tracker:
         return None
 
     def _broadcast(self, namespace: str, changes: list[Change]) -> Steps:
-        """Invalidates the keys of `changes` for the clients with BCAST, and yields after each that may read in
-        `namespace`. The keys are matched once for all clients with the same prefixes and rights.
-        """
+        """Invalidates `changes` for the BCAST clients. Keys are matched once per set of prefixes and rights."""
         matches: dict[tuple[tuple[bytes, ...], PrefixSet], list[Change]] = {}
         for tracking in [each for each in self._broadcasts if each.readable_in(namespace).ranges]:
             if tracking.has_null_queued():
@@ -264,9 +247,7 @@ class Tracker:
             self._readers[reader].invalidate(key)
 
     def _on_gap(self, namespace: str, readers: list[TrackingClient]) -> Steps:
-        """Tells clients to empty their caches, because changes in `namespace` may have been missed: `readers`, and
-        those with the option BCAST that may read there. It yields after each.
-        """
+        """Queues the null invalidation for those `readers` and BCAST clients that may read in `namespace`."""
         for tracking in [*readers, *self._broadcasts]:
             if tracking.reader and tracking.readable_in(namespace).ranges:
                 self._invalidate_all(tracking)
@@ -274,23 +255,21 @@ class Tracker:
         return None
 
     def _invalidate_all(self, tracking: TrackingClient) -> None:
-        """Queues the message that tells a Redis client to empty its cache, and forgets which keys it has read."""
+        """Queues the null invalidation for a client, and forgets which keys it has read."""
         self._renumber(tracking)
         tracking.invalidate_all()
 
     # --- Feeds and periodic work --------------------------------------------------------------------------------------
 
     def _feed_of(self, namespace: str) -> DatabaseFeed:
-        """Returns the object that watches the database in `namespace` for changes, and starts one if there is none."""
+        """Returns the feed of `namespace`, and starts one if there is none."""
         if namespace not in self._feeds:
             self._feeds[namespace] = DatabaseFeed(self._services, namespace, self._on_changes, self._on_gap)
             self._feeds[namespace].maintain()
         return self._feeds[namespace]
 
     def maintain_feeds(self) -> None:
-        """Starts to watch the databases that clients track, stops watching the others, and invalidates the keys of
-        flushed databases.
-        """
+        """Starts the feeds that clients need, closes the others, and invalidates the keys of flushed databases."""
         for existing in self._services.databases.existing().values() if self._broadcasts else []:
             self._feed_of(existing.name)
         for namespace, feed in list(self._feeds.items()):
@@ -300,15 +279,13 @@ class Tracker:
                 self._feeds.pop(namespace).close()
 
     def _schedule_check(self, result: object) -> None:
-        """Schedules the next run of `_check` if anything is left to check. `result`, that of the last run, is ignored."""
+        """Schedules the next `_check` if anything is left to check. It ignores the `result` of the last one."""
         self._checking = bool(self.clients or self._feeds or len(self.table))
         if self._checking:
             self._env.loop.call_later(CHECK_SECONDS, lambda: self._env.pacer.run(self._check(), self._schedule_check))
 
     def _check(self) -> Steps:
-        """Does the periodic work of CLIENT TRACKING: it starts and stops the watches of databases, invalidates
-        expired keys, and forgets all reads if no client tracks. It yields between steps.
-        """
+        """Maintains the feeds, invalidates expired keys, and empties the table if no client tracks."""
         self.maintain_feeds()
         for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
             yield from self._invalidate(key, None)
