@@ -65,11 +65,7 @@ input, TCP would discard the last replies.
 
 
 class RedisConnection(ClientSocket):
-    """One client's connection to a Redis port. It parses commands, passes them to its `RedisClient`, and writes the
-    replies.
-
-    It implements `ServedConnection` for the listener.
-    """
+    """The `ServedConnection` of a Redis port. It parses commands for its `RedisClient`, and writes the replies."""
 
     def __init__(
         self,
@@ -79,9 +75,7 @@ class RedisConnection(ClientSocket):
     ) -> None:
         super().__init__(listener.limiter.clock.monotonic_ns())
         self._orphaned_bytes = 0
-        """The bytes that the client's running commands still hold after it has disconnected. They are counted in
-        `Gateway.in_flight`.
-        """
+        """The bytes that running commands still hold after a disconnect. `Gateway.in_flight` counts them."""
         self._unsent_bytes = 0
         """The bytes in the transport's write buffer when the connection last reported its memory."""
         self._scheduler = scheduler
@@ -93,9 +87,7 @@ class RedisConnection(ClientSocket):
         self._reading = True
         self._writable = True
         self._draining_since_ns = 0
-        """The time at which a graceful close was requested, or 0. The connection then closes at the client's next
-        pause.
-        """
+        """The time at which `close_gracefully` was first called, or 0."""
         self._eof_received = False
         """Whether the client has closed its sending side."""
         self._quitting = False
@@ -109,15 +101,12 @@ class RedisConnection(ClientSocket):
         self.client: RedisClient = new_client(self)
 
     def unparsed_bytes(self) -> int:
-        """Returns the bytes of memory that hold received input which has not been dispatched as commands yet."""
         return self._parser.held_bytes()
 
     # --- Called by the transport --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: Any) -> None:
-        """Registers a newly accepted Redis connection with its listener and among the node's clients, and turns on TCP
-        keepalive. It aborts the connection if the listener refuses it.
-        """
+        """Registers the connection and turns on TCP keepalive, or aborts it if the listener refuses it."""
         peer, tcp = transport.get_extra_info("peername"), transport.get_extra_info("socket")
         if isinstance(peer, tuple):  # a socket that is gone has none
             self.address = format_address(peer[:2])
@@ -140,9 +129,7 @@ class RedisConnection(ClientSocket):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
 
     def data_received(self, data: bytes) -> None:
-        """Buffers bytes from the client, and schedules parsing them as commands. A connection that is closing discards
-        them.
-        """
+        """Buffers `data` for the next `turn`. A connection that is closing discards it."""
         self._env.stats.input_bytes += len(data)
         if not self._quitting:
             self._parser.feed(data)
@@ -156,9 +143,7 @@ class RedisConnection(ClientSocket):
             self.active_ns = self._listener.limiter.clock.monotonic_ns()
 
     def eof_received(self) -> bool:
-        """Notes that the client has closed its sending side. Returns True to keep the socket open for the outstanding
-        replies, which TLS does not allow.
-        """
+        """Returns True to keep the socket open for the outstanding replies."""
         self._eof_received = True
         self._hang_up()
         self.request_turn()
@@ -175,9 +160,7 @@ class RedisConnection(ClientSocket):
         self.request_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Handles the end of the socket. Complete commands that have arrived are still run, unless the connection was
-        closing anyway; it is removed from its listener after that.
-        """
+        """Unregisters the connection if it was closing anyway. Otherwise the received commands still run first."""
         self._hang_up()
         transport, self._transport, self._writable = self._transport, None, True
         self.client.services.connected.pop(self.client.id, None)
@@ -205,9 +188,7 @@ class RedisConnection(ClientSocket):
                 self._parser.feed(data)
 
     def _unregister(self) -> None:
-        """Marks the connection as lost, drops its unparsed input, and removes it from its listener. A second call does
-        nothing.
-        """
+        """Drops the unparsed input, and removes the connection from its listener. A second call does nothing."""
         if not self.lost:
             self._parser, self._quitting, self.lost = RespParser(), True, True
             self._listener.unregister(self)
@@ -216,9 +197,6 @@ class RedisConnection(ClientSocket):
     # --- The turn -----------------------------------------------------------------------------------------------------
 
     def request_turn(self) -> None:
-        """Schedules this connection to start its received commands and write its ready replies (`turn`) in the next
-        event-loop iteration, unless that is already scheduled.
-        """
         if not self._turn_requested:
             self._turn_requested = True
             if self._sign_in_deadline_ns:
@@ -227,9 +205,7 @@ class RedisConnection(ClientSocket):
                 self._scheduler.add(self)
 
     def turn(self, now_ns: int) -> None:
-        """Does the connection's work for one event-loop iteration: starts the received commands that may start, writes
-        the replies that are ready, applies flow control, and closes the socket if that is due.
-        """
+        """Starts received commands, writes ready replies, applies flow control, and closes the socket when due."""
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
         try:
@@ -275,17 +251,13 @@ class RedisConnection(ClientSocket):
             self._close(now_ns)
 
     def _is_drained(self) -> bool:
-        """Returns whether a requested graceful close may happen now: no input is buffered, and no transaction has
-        begun.
-
-        It never closes after WATCH, because a client that reconnects by itself would continue without the watch.
+        """Returns whether a requested graceful close may happen now. It never may after WATCH, because a client that
+        reconnects by itself would continue without the watch.
         """
         return self._draining_since_ns != 0 and not (self._parser.held_bytes() or self.client.transaction.is_pending())
 
     def _start_commands(self, now_ns: int) -> bool:
-        """Parses and starts as many received commands as the limits of one event-loop iteration allow. Returns True if
-        no complete command is left to start.
-        """
+        """Starts as many commands as one event-loop iteration allows. Returns True if no complete one is left."""
         if self._env.node.is_removed():
             self._quitting = True
         parser, client = self._parser, self.client
@@ -345,7 +317,6 @@ class RedisConnection(ClientSocket):
     # --- The end; see `ServedConnection` ------------------------------------------------------------------------------
 
     def quit(self) -> None:
-        """Accepts no further command, and closes the connection after the replies of the commands that have started."""
         self._quitting = True
         self.request_turn()
 
@@ -355,9 +326,7 @@ class RedisConnection(ClientSocket):
         self.quit()
 
     def _close(self, now_ns: int) -> None:
-        """Closes the sending side of the socket, and the whole socket once the client has closed its side or has been
-        silent for `LINGER_NS`.
-        """
+        """Closes the sending side, and the whole socket after the client's EOF or `LINGER_NS` of silence."""
         if not self._closed_ns:
             self._closed_ns = self.active_ns = now_ns
             self._quitting = True
@@ -373,9 +342,7 @@ class RedisConnection(ClientSocket):
         self._quit_with(CommandError("ERR max number of clients reached"))
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Aborts a connection that has been closing for too long or has not signed in in time, and stops accepting
-        commands once a stopping node has waited `DRAIN_TIMEOUT_NS`.
-        """
+        """Enforces the timeouts for closing, for signing in, and for draining while the node stops."""
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
         elif self._sign_in_deadline_ns and now_ns > self._sign_in_deadline_ns:
@@ -392,9 +359,7 @@ class RedisConnection(ClientSocket):
         self.abort()
 
     def close_gracefully(self, now_ns: int) -> None:
-        """Closes the connection at the client's next pause outside a transaction. If the node stops, a blocked client
-        gets nil.
-        """
+        """Closes at the client's next pause outside a transaction. If the node stops, a blocked client gets nil."""
         if self._listener.stopping:
             self.stopping = True
             self.client.interrupt_blocking()
@@ -410,7 +375,6 @@ class RedisConnection(ClientSocket):
         self.abort()
 
     def abort(self) -> None:
-        """Closes the connection at once, and drops the replies that are not sent yet."""
         self._turn_requested = False  # A turn that raised has left it set.
         self._quitting = True
         self._hang_up()
@@ -422,9 +386,7 @@ class RedisConnection(ClientSocket):
 
 
 class ConnectionScheduler:
-    """Lets each Redis connection that has work to do start its commands and write its replies. All connections share a
-    limited time per event-loop iteration, so that they do not stall the node.
-    """
+    """Calls `turn` of the connections that have work. They share a time budget, so that they do not stall the node."""
 
     def __init__(self, env: RedisEnv) -> None:
         self.env = env
@@ -435,7 +397,7 @@ class ConnectionScheduler:
         self._anonymous = SharedBudget(env.gateway.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
 
     def add(self, connection: RedisConnection) -> None:
-        """Schedules a call of `connection.turn`, because the connection has commands to start or replies to write."""
+        """Schedules a call of `connection.turn`."""
         self.ready.append(connection)
         self.env.schedule()
 
@@ -451,9 +413,7 @@ class ConnectionScheduler:
         self._serve(connection, self.env.gateway.clock.monotonic_ns())
 
     def turn(self) -> None:
-        """Lets the waiting Redis connections start their commands and write their replies, until the time for this
-        event-loop iteration is spent. The rest are first in the next iteration.
-        """
+        """Serves the waiting connections until `budget` is spent. The rest are first in the next iteration."""
         now_ns = self.env.gateway.clock.monotonic_ns()
         ready, self.ready = self.ready, []
         self.budget.restart()

@@ -47,11 +47,8 @@ from raftcache.node.node import Node
 
 
 class RedisServer:
-    """Serves the Redis protocol on one node, both on the port that imitates a standalone Redis and on the one that
-    imitates a Redis Cluster.
-
-    A node without a Redis port has one too, because it runs the transactions and scripts that other nodes send to the
-    shard leaders on it.
+    """Serves the standalone port and the cluster port of one node. A node without a Redis port has a server too,
+    because it runs the leader calls of other nodes.
     """
 
     def __init__(
@@ -118,13 +115,11 @@ class RedisServer:
         env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
 
     def connect(self, listener: ClientListener) -> RedisConnection:
-        """Creates the connection for a new client of the port that imitates a standalone Redis server."""
+        """Creates a connection of the standalone port."""
         return RedisConnection(self._connections, listener, self._new_client)
 
     def connect_cluster(self, listener: ClientListener) -> RedisConnection:
-        """Creates the connection for a new client of the cluster port, which imitates a Redis Cluster.
-        `RedisTopology.advertise` must have been called.
-        """
+        """Creates a connection of the cluster port. `RedisTopology.advertise` must have been called."""
         connection = self.connect(listener)
         client = connection.client
         client.mode, client.table, client.strict = "cluster", self._cluster_table, True
@@ -156,9 +151,7 @@ class RedisServer:
         return RedisClient(self.services, self.dispatcher, self.table, connection, number, self._blocked.start)
 
     def _on_turn(self) -> None:
-        """Does the Redis server's pending work of one event-loop iteration: it reads and answers connections, sends
-        their commands to the shards, runs the commands that have reached this node as a leader, and runs Lua scripts.
-        """
+        """Does the pending work of all parts for one event-loop iteration."""
         self._connections.turn()
         # Only now: the calls below serve what the connections have just scheduled, so that needs no further turn.
         self.env.scheduled = False
