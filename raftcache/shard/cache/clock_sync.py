@@ -49,8 +49,8 @@ two entries an hour.
 
 @dataclass(slots=True)
 class ClockPoll:
-    """One round in which a leader reads the clocks of its voters, to agree on the time by which keys expire. Times are
-    stored as offsets from this node's monotonic clock, so that they stay valid as time passes.
+    """One round in which a leader reads the clocks of its voters. Readings are stored as offsets from this node's
+    monotonic clock, so that they stay valid as time passes.
     """
 
     term: Term
@@ -69,9 +69,7 @@ class ClockPoll:
 
 
 class ClockSync:
-    """Polls the clocks of the voters of each shard that this node leads. The results set the shard time, by which keys
-    expire, at the start of a term, and keep the leader's time of day current.
-    """
+    """Polls the voters' clocks for each shard that this node leads, at the start of a term and then periodically."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, caches: ClientCacheHub) -> None:
         self._caches = caches
@@ -84,9 +82,7 @@ class ClockSync:
         self._visited_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.raft.tick_ns
 
     def tick(self) -> None:
-        """Keeps the leaders on this node informed of their voters' clocks: starts a new poll of those clocks for each
-        leader whose last one is old, and repeats the failed requests of unfinished polls.
-        """
+        """Starts the polls that are due, and retries the failed requests of unfinished ones."""
         now_ns = self._clock.monotonic_ns()
         for replica in self._registry.to_visit():
             poll = self._polls.pop(replica.shard, None)
@@ -109,9 +105,8 @@ class ClockSync:
         self._polls = {shard: poll for shard, poll in self._polls.items() if self._registry.local(shard) is not None}
 
     def begin(self, replica: Replica) -> None:
-        """Makes a leader poll its voters' clocks, to agree on the time by which keys expire, unless this term already
-        has a poll. It does nothing until the leader has applied an entry of its own term, because only then a majority
-        has all earlier entries.
+        """Starts a poll, unless this term already has one. It does nothing until the leader has applied an entry of its
+        own term, because only then a majority has all earlier entries.
         """
         machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica.shard)
         if machine is None or machine.applied_term != term or (poll is not None and poll.term == term):
@@ -120,9 +115,7 @@ class ClockSync:
         self._poll_voters(replica, poll)
 
     def read_clocks(self, replica_id: ReplicaId) -> ClockReading:
-        """Returns this node's wall clock and the replica's estimate of the shard time (the clock by which keys expire),
-        for a leader that polls its voters. It serves the RPC `READ_CLOCKS`.
-        """
+        """Serves `READ_CLOCKS`: returns this node's wall clock and the replica's estimate of the shard time."""
         replica = self._registry.replicas.get(replica_id)
         if replica is None:
             return ClockReading(self._clock.wall_ms())
@@ -168,9 +161,8 @@ class ClockSync:
             self._maybe_finish(replica, poll, wait_for_all=True)
 
     def _check_estimate(self, replica: Replica, poll: ClockPoll, estimate_ms: int) -> None:
-        """Wakes the leader of a quiesced (idle) shard if a voter's estimate of the shard time, by which keys expire,
-        has drifted too far from its own. Only a log entry corrects the estimate, and only an active leader proposes one
-        for that (`expiry`).
+        """Wakes a quiesced leader if a voter's estimate of the shard time has drifted too far. Only a log entry
+        corrects the estimate, and only an active leader proposes one for that (`expiry`).
         """
         lo_ms = replica.clock.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
         hi_ms = replica.clock.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
@@ -178,8 +170,7 @@ class ClockSync:
             replica.unquiesce()
 
     def _maybe_finish(self, replica: Replica, poll: ClockPoll, *, wait_for_all: bool) -> None:
-        """Finishes a leader's poll of its voters' clocks once a majority has responded. It sets the leader's time of
-        day from their median, and in a new term also the shard time, by which keys expire.
+        """Sets the leader's time of day, and in a new term the shard time, once a majority has responded.
 
         With `wait_for_all` it also waits for outstanding voters, unless the leader has kept the time itself and the
         wall clocks agree.
@@ -197,10 +188,10 @@ class ClockSync:
             self._set_shard_time(replica, poll, now_ns)
 
     def _set_shard_time(self, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
-        """Sets the shard time (the clock by which keys expire) at which a new leader continues. That is the highest
-        estimate among the voters or, if all of them were down, the time of the last entry plus the length of the
-        outage. That jump could expire keys that clients still have in their caches, so it is postponed until they
-        cannot, and `tick` tries again.
+        """Sets the shard time at which a new leader continues.
+
+        The jump after an outage could expire keys of which clients still have copies. So it is postponed until their
+        delegations have run out, and `tick` tries again.
         """
         machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"

@@ -78,9 +78,7 @@ class EvictionProgress:
 
 
 class Evictor:
-    """Proposes evictions in the shards that this node leads, for namespaces that exceed their share of a quota. It
-    stalls a shard's writes when eviction falls behind.
-    """
+    """Proposes evictions in the shards that this node leads, and stalls a shard's writes when eviction falls behind."""
 
     def __init__(
         self,
@@ -127,8 +125,7 @@ class Evictor:
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
-        """Makes a leader propose evictions, ahead of its queued client writes, for the namespaces that exceed their
-        quota. It stalls those writes while eviction is far behind, and releases them afterwards.
+        """Proposes a leader's due evictions ahead of its queued client writes, and stalls or releases those writes.
 
         A small excess usually waits to share a log entry with a client write; with `at_once` it does not.
         """
@@ -147,9 +144,7 @@ class Evictor:
     def _maybe_evict(
         self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, *, at_once: bool
     ) -> bool:
-        """Proposes an `Evict` for one namespace if one is due. Returns whether eviction is so far behind that other
-        writes must wait.
-        """
+        """Proposes an `Evict` for one namespace if one is due. Returns whether other writes must stall."""
         namespaces = table.namespaces
         share, used = namespaces.shares[namespace], namespaces.usage(namespace)
         exhausted = namespaces.stats[namespace].exhausted
@@ -194,9 +189,7 @@ class Evictor:
         return behind
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
-        """Returns those of `victims` that no client has in its cache, and asks the clients to drop the others, so that
-        a later eviction can take them.
-        """
+        """Returns those of `victims` that no client has cached, and recalls the others for a later eviction."""
         leader = self._caches.leader_of(replica)
         if leader is None:
             return victims
@@ -204,9 +197,6 @@ class Evictor:
         return [key for key in victims if not leader.gate.is_cached(namespace, key)]
 
     def _on_evicted(self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError) -> None:
-        """Records that a proposed eviction has succeeded or failed, and schedules the replica again if more keys must
-        go or client writes are stalled.
-        """
         progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
         if progress.evict_again or replica.writes.evictions_only:
             self._ready_queue.add(replica)

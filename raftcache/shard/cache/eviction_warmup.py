@@ -50,9 +50,7 @@ _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
 
 @dataclass(slots=True)
 class WarmupTask:
-    """The progress of filling one replica's new, in-memory eviction order for one namespace with the keys that are
-    already stored, as after a restart.
-    """
+    """The progress of warming up one replica's eviction order for one namespace."""
 
     replica: Replica
     table: KeyTable
@@ -71,16 +69,12 @@ class WarmupTask:
 
 
 class EvictionWarmup:
-    """Creates the eviction orders of this node's replicas, and fills them in the background with the keys
-    that are already stored. It also serves complete orders to other nodes.
-    """
+    """Creates and warms up the eviction orders of this node's replicas, and serves complete orders to other nodes."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, on_progress: Callable[[Replica], None]
     ) -> None:
-        """Creates the node's filler of eviction orders, with no work yet. `on_progress` is called with a replica
-        whenever its order has gained keys, and so may have more to evict.
-        """
+        """`on_progress` is called with a replica whenever its order has gained keys, and so may have more to evict."""
         self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
@@ -95,9 +89,7 @@ class EvictionWarmup:
         """
 
     def tick(self) -> None:
-        """Forgets how far other nodes have got in copying an eviction order from this one, if they have requested no
-        page for `EXPORT_IDLE_NS`.
-        """
+        """Drops the exports that have been idle for `EXPORT_IDLE_NS`."""
         if self._exports:
             since_ns = self._env.clock.monotonic_ns() - EXPORT_IDLE_NS
             self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
@@ -107,10 +99,7 @@ class EvictionWarmup:
         self._tasks.clear()
 
     def sync_policies(self, replica: Replica, table: KeyTable) -> None:
-        """Creates and drops the replica's in-memory eviction orders, so that they match the eviction
-        policies of its namespaces. A new order is then filled in the background with the keys that are
-        already stored.
-        """
+        """Creates and drops the replica's eviction orders, so that they match the policies of its namespaces."""
         namespaces, policies = table.namespaces, table.eviction_policies
         wanted = {
             number: _POLICY_CLASSES[eviction]
@@ -128,9 +117,7 @@ class EvictionWarmup:
     # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
-        """Starts to fill a namespace's new eviction order in the background, first from the order of another replica
-        (the leader's if possible) or else of the shard from which this one was split, then from the stored records. The order of an empty namespace is complete at once.
-        """
+        """Starts to warm up a new order, from the leader's if possible. That of an empty namespace is complete at once."""
         policy = table.eviction_policies[namespace]
         policy.complete = not table.namespaces.usage(namespace).keys
         if not policy.complete:
@@ -141,9 +128,7 @@ class EvictionWarmup:
                 self._env.scheduler.call_soon(self._step)
 
     def _parent_replicas(self, replica: Replica) -> list[tuple[ReplicaId, NodeId]]:
-        """Returns the replicas and nodes of the parent shard, whose split created the shard of `replica`. The parent's
-        leader comes first, because it has seen the most reads. The list is empty if no parent exists.
-        """
+        """Returns the parent's replicas, if any, with their nodes. Its leader comes first: it has seen the most reads."""
         parent = CATALOG_SHARD if replica.machine is None else replica.machine.ownership.parent
         listed = self._registry.metadata.shards.get(parent)
         if parent == CATALOG_SHARD or listed is None:
@@ -160,9 +145,7 @@ class EvictionWarmup:
         return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.policy
 
     def _step(self) -> None:
-        """Does about a millisecond of work on the first eviction order that waits to be filled: requests a page of
-        keys from another replica, or adds one batch of keys. The next step is then scheduled.
-        """
+        """Advances the first warm-up by one page request or one batch of keys. The next step is then scheduled."""
         if not self._tasks:
             return
         task = self._tasks[0]
@@ -185,18 +168,13 @@ class EvictionWarmup:
             self._env.scheduler.call_soon(self._step)
 
     def _request_page(self, task: WarmupTask) -> None:
-        """Asks another replica for the next page of its eviction order, which `task` is copying into the local
-        one.
-        """
         peer, node = task.sources[0]
         request = EvictionOrderRequest(peer, task.namespace, not task.copying, task.replica.replica_id)
         self._env.rpc.call(node, EVICTION_ORDER, request, partial(self._on_page, task, node))
         self._env.network.flush()
 
     def _on_page(self, task: WarmupTask, node: NodeId, page: list[tuple[bytes, int]] | RaftCacheError) -> None:
-        """Handles the page of keys that `node` has sent from its eviction order, and goes on filling the local order.
-        If that node fails or has no complete order, the next replica is asked.
-        """
+        """Queues the keys that `node` has sent. If it has failed or has no complete order, the next source is tried."""
         self._env.scheduler.call_soon(self._step)
         if isinstance(page, RaftCacheError):
             # Every warm-up waits while one request times out, so none of them tries this node again.

@@ -64,9 +64,8 @@ class ExpiryProgress:
 
 
 class KeyExpirer:
-    """Proposes the removal of expired keys in the shards that this node leads, at a limited rate. It also proposes the
-    log entries that some reads must wait for: to make a key's expiry final, or to renew a sliding TTL (one that each
-    read restarts).
+    """Proposes the removal of expired keys in the shards that this node leads. It also proposes the entries that
+    deferred reads wait for: to make a key's expiry final, or to renew a sliding TTL (one that each read restarts).
     """
 
     def __init__(
@@ -93,9 +92,7 @@ class KeyExpirer:
     # --- Removal ------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Divides the number of expired keys that may be removed in this tick among the shards led here, and proposes
-        the first removals.
-        """
+        """Divides this tick's budget of removals among the shards led here, and proposes the first ones."""
         before, self._removals = self._removals, {}
         now_ns, shards_due = self._clock.monotonic_ns(), 0
         quiesced, self._due_soon = [replica for replica in self._due_soon if replica.is_quiesced], []
@@ -113,10 +110,7 @@ class KeyExpirer:
             self._remove_some(replica, removal)
 
     def _remove_some(self, replica: Replica, removal: ExpiryProgress) -> None:
-        """Proposes one `Expire` entry that removes the shard's next expired keys, unless one is in flight or this
-        tick's rate limit is reached. In an idle shard it now and then proposes an empty one, which advances the
-        replicated clock by which keys expire.
-        """
+        """Proposes the next `Expire`, within the budget. An idle shard gets an empty one to advance the shard time."""
         machine = replica.machine
         if machine is None or removal.in_flight or not removal.budget_keys or not replica.is_clock_synced:
             return
@@ -140,9 +134,8 @@ class KeyExpirer:
         self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
 
     def _log_time_of_day_is_current(self, replica: Replica, machine: StateMachine) -> bool:
-        """Returns whether the wall-clock time in the shard's last log entry, plus the time that has passed since, still
-        agrees with the voters' wall clocks. If not, an idle leader must log a new time, because an outage is measured
-        from it to expire keys.
+        """Returns whether the last entry's time of day, plus the time since, still agrees with the voters' wall clocks.
+        If not, an idle leader must log a new one, because an outage is measured from it.
         """
         now_ns = self._clock.monotonic_ns()
         carried_ms = machine.time_of_day_ms + replica.clock.now_ms(now_ns) - machine.clock_ms
@@ -151,7 +144,6 @@ class KeyExpirer:
         return earliest_ms <= carried_ms + 1 < latest_ms + TIME_OF_DAY_AHEAD_MS_MAX
 
     def _on_removed(self, replica: Replica, removal: ExpiryProgress, outcome: Result | RaftCacheError) -> None:
-        """Records that a proposed removal of expired keys has ended, and proposes the next one if it succeeded."""
         removal.in_flight = False
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica, removal)
@@ -159,8 +151,7 @@ class KeyExpirer:
     # --- Deferred reads -----------------------------------------------------------------------------------------------
 
     def release_reads(self, replica: Replica) -> None:
-        """Proposes the log entry (a `Renew`) that some reads at this leader wait for: those that found a key whose
-        expiry is not committed yet, or whose sliding TTL they must restart. One entry is in flight at a time, for up to
+        """Proposes the `Renew` that the leader's deferred reads wait for. One is in flight at a time, for up to
         `RENEWALS_PER_ENTRY` keys.
         """
         deferred = replica.reads.deferred
@@ -178,11 +169,9 @@ class KeyExpirer:
     def _on_renewed(
         self, replica: Replica, names: list[tuple[int, bytes] | None], outcome: Result | RaftCacheError
     ) -> None:
-        """Resumes the reads that waited for a log entry to restart sliding TTLs or make an expiry final, or refuses
-        them if it failed. It then proposes the next such entry.
+        """Resumes the reads that waited for a `Renew`, or refuses them if it failed, and proposes the next one.
 
-        `names` are the `(namespace, key)` pairs that the entry covered; None stands for the reads that needed just any
-        new entry.
+        `names` are the `(namespace, key)` pairs that it covered; None stands for the reads that needed any new entry.
         """
         self._renewing.discard(replica)
         # This includes reads of the same keys that arrived meanwhile: most need no entry of their own.

@@ -31,9 +31,7 @@ class NamespaceGc:
         self._in_flight: set[Replica] = set()
 
     def tick(self) -> None:
-        """Resets the number of keys that may be removed in this tick, and proposes a removal in each shard led here
-        that still has keys of a dropped namespace.
-        """
+        """Resets the budget, and proposes a removal in each shard that still has keys of a dropped namespace."""
         self._budget_keys = REMOVALS_PER_TICK
         if self._registry.metadata.namespaces.epoch:
             for replica in self._registry.to_visit():
@@ -42,9 +40,7 @@ class NamespaceGc:
                 self._remove_some(replica)
 
     def _remove_some(self, replica: Replica) -> None:
-        """Proposes one log entry that removes the next keys of a dropped namespace from the shard. It does nothing
-        unless the replica leads, has no such entry in flight, and the rate limit and the log's free space allow it.
-        """
+        """Proposes a leader's next `Purge`, if none is in flight and the budget and the log's free space allow it."""
         machine = replica.machine
         if machine is None or not (machine.is_open and replica.is_leader) or replica in self._in_flight:
             return
@@ -63,9 +59,6 @@ class NamespaceGc:
         self._proposals.propose(replica.shard, purge, partial(self._on_removed, replica))
 
     def _on_removed(self, replica: Replica, outcome: Result | RaftCacheError) -> None:
-        """Records that a proposed removal of a dropped namespace's keys has ended, and proposes the next one if it
-        succeeded.
-        """
         self._in_flight.discard(replica)
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica)

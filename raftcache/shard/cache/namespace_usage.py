@@ -26,9 +26,7 @@ class ReplicaNamespaceUsage:
 
 @dataclass(slots=True)
 class ReplicaUsageReport:
-    """One replica's report of the size, quota and evictions of each of its namespaces. Quotas are divided among
-    shards, and statistics are computed, from these reports.
-    """
+    """One replica's report of the size, quota and evictions of each of its namespaces."""
 
     shard: ShardId
     applied_index: int
@@ -64,11 +62,7 @@ def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[Nam
 
 
 def read_reports(usage: NamespaceUsageReport) -> list[ReplicaUsageReport]:
-    """Decodes a node's response about namespace usage into one report per replica, with the size, quota and counters of
-    each namespace.
-
-    Raises: `ValueError` if a report is malformed.
-    """
+    """Decodes a node's response into one report per replica. Raises: `ValueError` if a report is malformed."""
     reports = []
     for replica in usage.replicas:
         allocation = replica.allocation

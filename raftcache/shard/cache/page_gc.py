@@ -50,9 +50,7 @@ class PageGc:
             self._delete_some(replica)
 
     def _delete_some(self, replica: Replica) -> None:
-        """Proposes one log entry that deletes unused pages of the replica's shard. It does nothing unless the replica
-        leads, has garbage and no such entry in flight, and the log has free space.
-        """
+        """Proposes a leader's next `CollectGarbage`, if none is in flight and the log has free space."""
         machine = replica.machine
         if machine is None or not (machine.is_open and replica.is_leader) or replica in self._in_flight:
             return
@@ -70,7 +68,6 @@ class PageGc:
         self._proposals.propose(replica.shard, collect, partial(self._on_deleted, replica))
 
     def _on_deleted(self, replica: Replica, outcome: Result | RaftCacheError) -> None:
-        """Records that a proposed deletion of pages has ended, and proposes the next one if it has succeeded."""
         self._in_flight.discard(replica)
         if not isinstance(outcome, RaftCacheError):
             self._delete_some(replica)

@@ -34,9 +34,7 @@ MESSAGES_IN_FLIGHT_MAX: Final = 8
 
 
 class ReadGossip:
-    """Sends the keys that this node's replicas have read to the other replicas, and applies the reads that they send.
-    This keeps all LRU and S3-FIFO eviction orders alike.
-    """
+    """Sends the keys that this node's replicas have read to the other replicas, and applies the reads that they send."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         self._rpc = env.rpc
@@ -48,10 +46,7 @@ class ReadGossip:
         self._in_flight: dict[NodeId, int] = {}
 
     def collect(self, replica: Replica) -> None:
-        """Takes the keys that the replica has just read from its state machine, and buffers them for the shard's other
-        replicas, whose LRU and S3-FIFO orders should count them as used. They are sent once a message is full, or at
-        the next tick.
-        """
+        """Moves the replica's latest hits from its state machine into the send buffer."""
         machine = replica.machine
         if machine is None or not machine.table.hits:
             return
@@ -69,9 +64,7 @@ class ReadGossip:
         hits.clear()
 
     def _buffer(self, replica: Replica, namespace: int, keys: list[bytes], *, to_followers: bool) -> None:
-        """Buffers `keys`, which `replica` has read, for its leader and with `to_followers` for all other replicas. It
-        sends the buffer whenever that fills a message.
-        """
+        """Buffers `keys` for the leader, and with `to_followers` for all other replicas. A full message is sent."""
         for at in range(0, len(keys), KEYS_PER_MESSAGE):
             some = keys[at : at + KEYS_PER_MESSAGE]
             self._reads.setdefault((replica, namespace, to_followers), []).extend(some)
@@ -80,16 +73,12 @@ class ReadGossip:
                 self._send()
 
     def tick(self) -> None:
-        """Sends the keys that were read on this node and are still buffered to the other replicas, for their LRU and
-        S3-FIFO orders. It also resets the limit on how many reads are sent to followers per tick.
-        """
+        """Sends the buffered reads, and resets the budget of the followers' sample."""
         self._sample_keys_left = SAMPLE_KEYS_PER_TICK
         self._send()
 
     def _send(self) -> None:
-        """Tells the other replicas which keys were read here since the last call, so that their LRU and S3-FIFO orders
-        count them as used. Each node gets one message for all shards, unless it has too many unacknowledged ones.
-        """
+        """Sends the buffered reads, skipping the nodes that have too many unacknowledged messages."""
         messages: dict[NodeId, list[KeysRead]] = {}
         for (replica, namespace, to_followers), keys in self._reads.items():
             for peer, node in peers_of(replica, self._registry):
@@ -102,9 +91,6 @@ class ReadGossip:
                 self._rpc.call(node, GOSSIP_READS, message, partial(self._on_sent, node))
 
     def _on_sent(self, node: NodeId, outcome: RaftCacheError | None) -> None:
-        """Records that a message with read keys is no longer in flight to `node`. A failed one is not repeated, because
-        it only informs the choice of keys to evict.
-        """
         self._in_flight[node] -= 1
 
     def on_keys_read(self, message: list[KeysRead]) -> None:
