@@ -17,14 +17,10 @@ from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES, SlotOwnership
 
 
 class CachedSlots:
-    """A leader's view of the shard's replicated list of slots in which clients may cache keys. It proposes changes of
-    that list, and knows for how long clients of earlier leaders may still use their caches (the grace period).
-    """
+    """A leader's view of the shard's cached slots. It proposes changes to them, and tracks the grace period."""
 
     def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
-        """Reads from `ownership` in which slots, and for how long, clients of earlier leaders may still cache keys.
-        That time counts from `elected_ns`, which must not lie before this leader's election.
-        """
+        """The grace period counts from `elected_ns`, which must not lie before this leader's election."""
         self.inherited = decode_slots(ownership.cached_slots)
         """The slots whose keys clients of earlier leaders may still cache. It is emptied when their time is up."""
         self.recorded: set[Slot] = set()
@@ -40,24 +36,19 @@ class CachedSlots:
         self._proposals = proposals
 
     def tick(self, now_ns: int) -> None:
-        """Allows a failed proposal of the list of cached slots to be retried. Once no client of an earlier leader can
-        still use its cache, it forgets the slots of those clients, so that writes stop waiting for them.
-        """
+        """Allows a failed proposal to be retried, and forgets the inherited slots once the grace period is over."""
         self.has_failed = False
         if now_ns >= self._grace_ends_ns:
             self.inherited.clear()
             self._inherited_ms = 0
 
     def is_exactly(self, slots: Iterable[Slot]) -> bool:
-        """Returns whether the replicated list of slots with cached keys is known to consist of exactly `slots` and the
-        slots that clients of earlier leaders may still cache.
-        """
+        """Returns whether the replicated record is known to consist of exactly `slots` and the inherited slots."""
         return self._is_confirmed and self.recorded == self.inherited.union(slots)
 
     def propose(self, slots: Iterable[Slot], delegation_ms: int, done: Callable[[], None]) -> None:
-        """Proposes a log entry that lists the slots whose keys clients may cache: `slots`, and those that clients of
-        earlier leaders may still cache. The next leader will delay writes to them for at least `delegation_ms`. `done`
-        is called after success or failure.
+        """Proposes `slots` and the inherited slots as the new record. The next leader will delay writes to them for at
+        least `delegation_ms`. `done` is called after success or failure.
         """
         assert not self.is_proposing, f"shard {self._shard} proposes two lists of cached slots at once"
         proposed = self.inherited.union(slots)

@@ -22,25 +22,17 @@ from raftcache.time_budget import WorkBudget
 HOLDERS_MAX: Final = 256
 """The most clients that may cache one key. Asking so many to drop it takes the leader about 10 ms."""
 RECALL_KEYS_MAX: Final = 4096
-"""The most keys that one message asks a client to drop from its cache. With the longest keys, the message has half the
-4 MiB that gRPC clients accept by default.
-"""
+"""The most keys in one recall. With the longest keys, it has half the 4 MiB that gRPC clients accept by default."""
 RECALLS_PER_TICK: Final = 8192
-"""The most cached copies that one node asks clients to drop key by key between two ticks, which takes about 10 ms.
-Beyond it, a client must drop all its keys of the shard.
-"""
+"""The most copies that one node recalls key by key between two ticks, which takes about 10 ms."""
 FREED_COPY_WORK_BYTES: Final = 256
-"""What forgetting one cached key of one client costs in the work budget of an event-loop iteration."""
+"""What freeing one copy costs in the work budget of a turn."""
 COOLDOWN_NS_MIN: Final[int] = 1_000 * MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * MS
-"""After a write to a cached key, no client may cache it for a period, its cooldown. The cooldown doubles if the key is
-cached and written again within this time after the last cooldown has ended.
-"""
+"""A key's cooldown doubles if the key is recalled again within this time after the last one has ended."""
 COOLDOWNS_MAX: Final = 65_536
-"""For how many written keys one node remembers when clients may cache them again, in about 20 MB. Beyond it, a shard
-forgets its oldest.
-"""
+"""The most cooldowns that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest."""
 
 
 class _KeyHolders:
@@ -51,7 +43,7 @@ class _KeyHolders:
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
         self.delegations: list[Delegation] = []
-        """One record for each client that has or has requested the key, and got no request to drop it by name."""
+        """The delegations that have or are fetching a copy, and were sent no recall of it."""
         self.is_recalled = False
         """Whether all clients were asked to drop the key. No other gets a copy until they have."""
         self.unacknowledged = 0
@@ -62,23 +54,19 @@ class CopyTable:
     """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
 
     def __init__(self, totals: CacheTotals, wake: Callable[[], None]) -> None:
-        """Creates an empty table. `wake` must schedule a call of `free_some`, which cleans up after the clients that
-        have stopped caching.
-        """
+        """`wake` must schedule a call of `free_some`."""
         self._wake = wake
         self.delegations: dict[CachingClient, Delegation] = {}
         self.slots: dict[Slot, int] = {}
         """The number of keys that clients cache or have requested, in each slot that has any."""
         self.version = 0
-        """A number that rises whenever a write that waits for clients to drop its keys may be able to proceed."""
+        """A number that rises whenever a write that waits for a recall may be able to proceed."""
         self.unfreed: deque[Delegation] = deque()
-        """The records of clients that have stopped caching, and whose keys `free_some` has yet to remove."""
+        """The removed delegations whose copies `free_some` has yet to free."""
         self._totals = totals
         self._holders: dict[tuple[int, bytes], _KeyHolders] = {}
         self._cooldowns: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
-        """For recently written keys, the end and the length of the last period in which no client may cache them, in
-        nanoseconds, oldest first.
-        """
+        """The end and the length of each recalled key's last cooldown, in nanoseconds, oldest first."""
 
     def has_copies(self, namespace: int, key: bytes) -> bool:
         """Returns whether any client may have `key` in its cache, or has asked for it."""
@@ -90,7 +78,7 @@ class CopyTable:
         return holders is not None and len(holders.delegations) >= HOLDERS_MAX
 
     def cooldown_ms(self, namespace: int, key: bytes, now_ns: int) -> int:
-        """Returns for how many more milliseconds no client may cache `key` because it was written lately, or 0."""
+        """Returns the milliseconds that are left of the cooldown of `key`, or 0."""
         left_ns = self._cooldowns.get((namespace, key), (now_ns, 0))[0] - now_ns
         holders = self._holders.get((namespace, key))
         if holders is not None and holders.is_recalled:
@@ -108,9 +96,7 @@ class CopyTable:
         delegation.client.count(copies=1)
 
     def drop(self, delegation: Delegation, key: bytes) -> None:
-        """Records that the client of `delegation` does not cache `key`. If it was asked to drop the key, only its
-        acknowledgement counts, and this does nothing.
-        """
+        """Forgets the delegation's copy of `key`, unless it was recalled: then only the acknowledgement counts."""
         if delegation.keys.pop(key, None) is not None:
             holders = self._holders[delegation.namespace, key]
             holders.delegations.remove(delegation)
@@ -127,9 +113,7 @@ class CopyTable:
                 del self.slots[holders.slot]
 
     def recall(self, namespace: int, keys: list[bytes], now_ns: int) -> None:
-        """Asks every client that caches any of `keys` to drop them, unless it was asked already. Requests for these keys
-        that have no response yet are refused.
-        """
+        """Recalls the copies of `keys` that are not recalled yet, and refuses the pending fetches of these keys."""
         recalled: dict[Delegation, list[bytes]] = {}
         for key in keys:
             holders = self._holders.get((namespace, key))
@@ -159,25 +143,20 @@ class CopyTable:
                 delegation.client.notify(delegation.id, notice)
 
     def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
-        """Records that the client of `delegation` has obeyed all requests to drop cached keys, up to and including the
-        one with the sequence number `number`.
-        """
+        """Frees the copies of the delegation's recalls, up to and including the one numbered `number`."""
         while delegation.recalls and delegation.recalls[0].number <= number:
             delegation.client.judge_recall(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
             self._free_oldest_recall(delegation)
 
     def _free_oldest_recall(self, delegation: Delegation) -> None:
-        """Removes the oldest open request that the client of `delegation` drop cached keys, and records that this
-        client no longer has them.
-        """
         for key in delegation.recalls.popleft().keys:
             holders = self._holders[delegation.namespace, key]
             holders.unacknowledged -= 1
             self._on_dropped(delegation, key, holders)
 
     def end(self, delegation: Delegation, reason: str, now_ns: int) -> None:
-        """Asks the client of `delegation` to drop all its cached keys of the shard, and stops extending its right to
-        use them. Writes to those keys still wait until the client confirms, or that right expires.
+        """Tells the client to drop all copies of `delegation`, and stops extending it. Writes to their keys still wait
+        until the client confirms, or the delegation runs out.
         """
         if not delegation.is_ending:
             delegation.is_ending = True
@@ -186,8 +165,8 @@ class CopyTable:
                 self.remove(delegation, now_ns)
 
     def remove(self, delegation: Delegation, now_ns: int) -> None:
-        """Forgets `delegation`, a client's right to cache keys of the shard. Call it only when the client can no longer
-        use them, or this leader writes no more. The keys count as cached until `free_some` removes them.
+        """Forgets `delegation`. Call it only when the client can no longer serve its copies, or this leader writes no
+        more. Their keys count as cached until `free_some` frees them.
         """
         if delegation.client.delegations.pop(delegation.id, None) is not None:
             del self.delegations[delegation.client]
@@ -199,9 +178,7 @@ class CopyTable:
                 self._wake()
 
     def free_some(self, budget: WorkBudget) -> None:
-        """Forgets which keys were held by clients that have stopped caching, so that writes no longer wait for them.
-        When `budget` is spent, it schedules another call for the rest.
-        """
+        """Frees the copies of removed delegations until `budget` is spent, and schedules another call for the rest."""
         while self.unfreed and not budget.spent():
             delegation = self.unfreed[0]
             if delegation.recalls:
@@ -219,9 +196,6 @@ class CopyTable:
             self._wake()
 
     def _start_cooldown(self, namespace: int, key: bytes, now_ns: int) -> None:
-        """Starts a period in which no client may cache `key`. It is twice as long as the last one if that has only
-        just ended.
-        """
         cooldowns, before = self._cooldowns, len(self._cooldowns)
         ended_ns, length_ns = cooldowns.pop((namespace, key), (now_ns, 0))
         doubled_ns = 2 * length_ns if now_ns < ended_ns + COOLDOWN_DOUBLES_WITHIN_NS else 0
@@ -232,15 +206,15 @@ class CopyTable:
         self._totals.cooldowns += len(cooldowns) - before
 
     def forget_cooldowns(self, now_ns: int) -> None:
-        """Frees the oldest records of recently written keys, as far as they no longer affect who may cache them."""
+        """Forgets the oldest cooldowns, as far as they have ended too long ago to be doubled."""
         cooldowns = self._cooldowns
         while cooldowns and next(iter(cooldowns.values()))[0] + COOLDOWN_DOUBLES_WITHIN_NS <= now_ns:
             cooldowns.popitem(last=False)
             self._totals.cooldowns -= 1
 
     def close(self, now_ns: int) -> None:
-        """Tells all clients to drop their cached keys of the shard, and forgets them without waiting for confirmation.
-        That is safe only if no client caches any, or this leader proposes no more writes.
+        """Ends and removes all delegations without waiting for confirmation. That is safe only if there are no copies,
+        or this leader proposes no more writes.
         """
         for delegation in list(self.delegations.values()):
             self.end(delegation, "unavailable", now_ns)

@@ -100,11 +100,11 @@ class CacheTotals(CacheUsage):
         super().__init__()
         self.by_user: dict[UserId, CacheUsage] = {}
         self.cooldowns = 0
-        """The number of recently written keys for which the leaders remember when clients may cache them again."""
+        """The number of keys whose cooldown the leaders remember."""
         self.recalls = 0
         self.recalls_in_tick = 0
         self.revocations = 0
-        """How often a client's right to cache keys of a shard has expired before it had given them all up."""
+        """The number of delegations that have run out while they still had copies."""
         self.refusals: dict[str, int] = dict.fromkeys(RETRY_MS, 0)
 
 
@@ -120,9 +120,7 @@ class CachingClient:
         send: Callable[[list[tuple[int, CacheNotice]]], None],
         on_notice: Callable[[CachingClient], None],
     ) -> None:
-        """Creates a client without copies. `on_notice` is called when a message for it is queued, and must arrange a
-        call of `flush`, which passes the messages to `send`.
-        """
+        """`on_notice` is called when a notice is queued. It must schedule `flush`, which passes the notices to `send`."""
         self.delegations: dict[int, Delegation] = {}
         self.is_connected = True
         self.usage = CacheUsage()
@@ -163,9 +161,7 @@ class CachingClient:
             self._send(notices)
 
     def count_unsent(self, size: int) -> None:
-        """Adds `size`, which may be negative, to the counts of unsent bytes of this client, its user and the node. It
-        does nothing once the client has disconnected.
-        """
+        """Adds `size`, which may be negative, to the counts of unsent bytes, unless the client has disconnected."""
         if self.is_connected:
             self.count(unsent_bytes=size)
 
@@ -178,16 +174,11 @@ class CachingClient:
             usage.unsent_bytes += unsent_bytes
 
     def may_connect(self, clients_max: int) -> bool:
-        """Returns whether this client may connect to a node that allows `clients_max` caching clients. With access
-        control, its user may take only four fifths of the places that other users leave.
-        """
+        """Returns whether the client's user is below its share of the node's `clients_max` caching clients."""
         return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
 
     def may_fetch(self, copies_max: int) -> bool:
-        """Returns whether this client may cache another key, if all clients of the node may cache `copies_max`
-        together. One client may take a quarter of that and, with access control, its user four fifths of what other
-        users leave.
-        """
+        """Returns whether this client is below a quarter of the node's `copies_max`, and its user below its share."""
         own, by_user, total = [max(of.copies, of.fetches) for of in (self.usage, self._user_usage, self._totals)]
         return 4 * own < copies_max and self._has_share(by_user=by_user, total=total, limit=copies_max)
 
@@ -211,8 +202,8 @@ class CachingClient:
         self.is_connected = False
 
     def judge_recall(self, *, sent_ns: int, now_ns: int) -> None:
-        """Records how long the client took to obey a request, sent at `sent_ns`, to drop cached keys. If it was slow
-        `SLOW_RECALLS_MAX` times in a row, it may cache nothing for `SLOW_PENALTY_NS`. Requests that overlap count once.
+        """Records how long a recall took to be acknowledged. A client that is slow `SLOW_RECALLS_MAX` times in a row
+        may cache nothing for `SLOW_PENALTY_NS`. Recalls that overlap count once.
         """
         if sent_ns >= self._judged_ns:
             self._judged_ns = now_ns
@@ -222,7 +213,7 @@ class CachingClient:
 
 
 class Delegation:
-    """The leader's record of one client's right to answer reads from its cached copies of one shard's keys."""
+    """The leader's record of one delegation."""
 
     def __init__(self, client: CachingClient, number: int, shard: ShardId, namespace: int, namespace_name: str) -> None:
         self.client = client
@@ -233,13 +224,9 @@ class Delegation:
         self.expires_ns = 0
         """From this time on, the client certainly answers no reads of the shard from its cache."""
         self.is_ending = False
-        """Whether the client was told to drop all keys of the shard, or has done so. This right is then never extended,
-        and covers no further keys.
-        """
+        """Whether the client was told to drop all copies, or has done so. It then gets no more time or copies."""
         self.keys: dict[bytes, int] = {}
-        """The keys that the client caches or has requested. Each maps to the leader's number for the pending request,
-        or to 0 once its entry was sent.
-        """
+        """The keys with a copy. Each maps to the number of its pending fetch, or to 0 once the copy was sent."""
         self.recalls: deque[RecallNotice] = deque()
-        """The requests to drop cached keys that the client has not acknowledged, oldest first."""
+        """The unacknowledged recalls, oldest first."""
         self.recalls_sent = 0

@@ -29,10 +29,7 @@ FETCH_BYTES_PER_TURN: Final = 1 << 20
 
 @dataclass(slots=True)
 class DelegationUpdate:
-    """A client's message to a shard's leader about its delegation, which is its temporary right to cache keys. It can
-    acknowledge recalls, report dropped or read keys, ask for keys or more time, or end the delegation. `CacheRequest`
-    in `cache.proto` describes each field.
-    """
+    """A client's message about one delegation. `CacheRequest` in `cache.proto` describes each field."""
 
     acknowledged: int
     dropped: list[bytes]
@@ -50,9 +47,7 @@ class ClientCacheHub:
     def __init__(
         self, context: CacheContext, lifecycle: ReplicaLifecycle, on_keys_read: Callable[[Replica], None]
     ) -> None:
-        """Creates the hub without clients. `on_keys_read` is called after keys of a replica may have counted as used,
-        and must pass that on to the eviction policies of the other replicas.
-        """
+        """`on_keys_read` must pass a replica's latest hits on to the eviction policies of the other replicas."""
         self.totals = context.totals
         self.clients: dict[bytes, CachingClient] = {}
         self.leaders: dict[ShardId, CacheLeader] = {}
@@ -76,9 +71,8 @@ class ClientCacheHub:
         token: bytes,
         previous_token: bytes,
     ) -> CachingClient:
-        """Registers a caching client of `user` under its secret `token`. `send` gets the messages for it, each with the
-        id of the delegation (the right to cache one shard's keys) that it concerns. `previous_token` names the client's
-        last stream, whose cached keys now count as dropped.
+        """Registers a caching client of `user` under its secret `token`. `send` gets its notices, each with the id of
+        its delegation. `previous_token` names the client's last stream, whose copies now count as dropped.
 
         Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
         """
@@ -100,9 +94,7 @@ class ClientCacheHub:
         return client
 
     def begin(self, delegation: Delegation, update: DelegationUpdate) -> None:
-        """Lets a client begin to cache keys of a shard under its new `delegation`, and handles its first `update`. The
-        client is told if this node does not lead the shard, or grants no copies of it now.
-        """
+        """Admits a new delegation and handles its first `update`, or tells the client why it is refused."""
         replica, now_ns = self._context.registry.local(delegation.shard), self._clock.monotonic_ns()
         if replica is None or replica.shard == CATALOG_SHARD or not (replica.is_clock_synced and replica.is_open):
             reason = "unavailable"
@@ -116,9 +108,7 @@ class ClientCacheHub:
             self.update(delegation, update, is_first=True)
 
     def update(self, delegation: Delegation, update: DelegationUpdate, *, is_first: bool = False) -> None:
-        """Handles a client's message about `delegation`, its right to cache keys of one shard. The message may report
-        dropped or read keys, request keys, and extend or give up that right. `is_first` says that the right is new.
-        """
+        """Handles a client's message about `delegation`. `is_first` says that the delegation is new."""
         leader, now_ns = self.leaders[delegation.shard], self._clock.monotonic_ns()
         if not leader.is_current:
             self._remove_leader(leader)
@@ -139,15 +129,15 @@ class ClientCacheHub:
             self._context.ready_queue.schedule_turn()
 
     def end_all(self, client: CachingClient, reason: str) -> None:
-        """Asks `client` to drop all keys cached from this node, and stops extending its right to use them."""
+        """Ends all delegations that `client` has from this node."""
         for delegation in list(client.delegations.values()):
             self.leaders[delegation.shard].copies.end(delegation, reason, self._clock.monotonic_ns())
 
     # --- For the other components -------------------------------------------------------------------------------------
 
     def on_elected(self, replica: Replica, elected_ns: int) -> None:
-        """Makes a new leader delay the writes to keys that clients of earlier leaders may have cached. Call it when the
-        leader has applied an entry of its term, and before it proposes a write. It must have led at `elected_ns`.
+        """Starts a new leader's grace period. Call it when the leader has applied an entry of its term, and before it
+        proposes a write. It must have led at `elected_ns`.
         """
         if replica.shard in self.leaders:
             self._remove_leader(self.leaders[replica.shard])
@@ -155,13 +145,13 @@ class ClientCacheHub:
             self._add_leader(replica, elected_ns)
 
     def leader_of(self, replica: Replica) -> CacheLeader | None:
-        """Returns the object that tracks which clients cache keys of the leader `replica`, or None if none can."""
+        """Returns the current `CacheLeader` of `replica`, or None if it has none."""
         leader = self.leaders.get(replica.shard)
         return leader if leader is not None and leader.is_current else None
 
     def pause_caching(self, replica: Replica) -> bool:
-        """Asks all clients to drop their cached keys of the shard that `replica` leads, and lets them cache none for a
-        while. Returns True once no client can have any. Call it repeatedly until then.
+        """Ends the delegations of the shard that `replica` leads, and grants none for a while. Returns True once no
+        client can have a copy. Call it repeatedly until then.
         """
         now_ns = self._clock.monotonic_ns()
         if not replica.is_clock_synced:
@@ -169,9 +159,7 @@ class ClientCacheHub:
         return (self.leader_of(replica) or self._add_leader(replica, now_ns)).pause_caching(now_ns)
 
     def pause_namespace_caching(self, namespace: int) -> None:
-        """Asks all clients of this node to drop their cached keys of `namespace`, and lets them cache none for
-        `NAMESPACE_PAUSE_NS`.
-        """
+        """Ends this node's delegations for `namespace`, and grants none for `NAMESPACE_PAUSE_NS`."""
         now_ns = self._clock.monotonic_ns()
         self._paused_until_ns[namespace] = now_ns + NAMESPACE_PAUSE_NS
         for leader in self.leaders.values():
@@ -191,9 +179,7 @@ class ClientCacheHub:
     # --- For the engine -----------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Continues the writes and the requests for copies that need wait no longer, and sends the queued messages to
-        the caching clients. The engine calls it in each event-loop iteration in which it runs.
-        """
+        """Advances the leaders that have waiting work, and sends the queued notices. It runs in every turn."""
         if self._busy:
             busy, self._busy = self._busy, {}
             self._budget.restart()
@@ -208,9 +194,7 @@ class ClientCacheHub:
                 self._context.ready_queue.schedule_turn()
 
     def _advance(self, leader: CacheLeader) -> None:
-        """Lets `leader` continue its waiting writes, requests to cache keys, and leader transfer. An error is not
-        raised, but stops or rebuilds that leader's replica.
-        """
+        """Advances `leader`. An error is not raised, but stops or rebuilds its replica."""
         try:
             if leader.advance(self._clock.monotonic_ns(), self._budget):
                 self._busy[leader] = None
@@ -243,11 +227,11 @@ class ClientCacheHub:
         leader.close(self._clock.monotonic_ns())
 
     def _wake(self, leader: CacheLeader) -> None:
-        """Schedules an event-loop iteration in which `leader` continues its waiting work."""
+        """Schedules a turn that advances `leader`."""
         self._busy[leader] = None
         self._context.ready_queue.schedule_turn()
 
     def _on_notice(self, client: CachingClient) -> None:
-        """Schedules an event-loop iteration that sends the queued messages of `client`."""
+        """Schedules a turn that sends the queued notices of `client`."""
         self._to_flush[client] = None
         self._context.ready_queue.schedule_turn()

@@ -43,17 +43,17 @@ from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult, Ke
 from raftcache.time_budget import WorkBudget
 
 CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
-"""The share of a period granted by the leader for which a client may use its cache. The rest allows each of their
-clocks to drift by 11 %: 0.8 <= (1 - 0.11) / (1 + 0.11).
+"""The share of a delegation's duration for which the client may serve copies. The rest allows its clock and the
+leader's to drift by 11 % each: 0.8 <= (1 - 0.11) / (1 + 0.11).
 """
 VALUE_BYTES_MAX: Final = 1 << 20
-"""The largest value that clients may cache. A request to drop keys waits behind the values sent before it."""
+"""The largest value that clients may cache. A recall waits behind the values sent before it."""
 TTL_MS_MIN: Final = 1_000
 """Clients may not begin to cache a key whose remaining TTL is shorter than this."""
 FETCH_WORK_BYTES: Final = 4096
-"""What one request to cache a key costs in the work budget of an event-loop iteration, besides its value."""
+"""What one fetch costs in the work budget of a turn, besides its value."""
 SHRINK_EVERY_NS: Final[int] = 60_000 * MS
-"""How often a leader removes the slots in which clients cache nothing from the replicated list of cached slots."""
+"""How often a leader removes the slots without copies from the cached slots."""
 CACHING_PAUSE_NS: Final[int] = 2_000 * MS
 """How long clients may cache no key of a shard after they were told to drop all for a split or a leader transfer."""
 TRANSFER_WAIT_NS: Final[int] = 200 * MS
@@ -75,14 +75,14 @@ class CacheContext:
 
 @dataclass(slots=True)
 class _Extension:
-    """A client's request to use its cached copies for longer, which has no response yet."""
+    """A client's pending request to extend its delegation."""
 
     delegation: Delegation
     extend_at: float
     """The client's clock when it asked."""
     arrived_ns: int
     recalls_sent: int
-    """The number of the last request to drop keys that the client must acknowledge before this one is granted."""
+    """The number of the last recall that the client must acknowledge before the extension is granted."""
 
 
 @dataclass(slots=True)
@@ -97,15 +97,13 @@ class _QueuedFetch:
 
 
 class CacheLeader:
-    """Lets clients cache the keys of one shard, for as long as this node's replica leads it in one term. It grants
-    copies of keys, and delegations, which are the rights to answer reads from such copies for a time.
-    """
+    """Grants the delegations and the copies of one shard, for as long as this node's replica leads it in one term."""
 
     def __init__(
         self, context: CacheContext, replica: Replica, elected_ns: int, wake: Callable[[CacheLeader], None]
     ) -> None:
-        """Makes all further writes of `replica` wait for the clients that cache their keys. The replica must have
-        applied an entry of its term, and have led at `elected_ns`. `wake` must arrange a call of `advance`.
+        """Installs a `RecallGate` for the writes of `replica`, which must have applied an entry of its term, and have
+        led at `elected_ns`. `wake` must arrange a call of `advance`.
         """
         assert replica.machine is not None, f"replica {replica.replica_id} leads without a state"
         self.replica = replica
@@ -121,7 +119,7 @@ class CacheLeader:
         self._is_confirming = False
         self._fetches: deque[_QueuedFetch] = deque()
         self._unrecorded: list[_QueuedFetch] = []
-        """The requests to cache a key that wait until the key's slot is in the replicated list of cached slots."""
+        """The fetches that wait until their slot is recorded as cached."""
         self._fetch_count = 0
         self._record_at_ns = 0
         """The replicated list of cached slots does not grow before this time, to log at most one entry per tick."""
@@ -150,9 +148,7 @@ class CacheLeader:
         return self.gate.has_waiting() or bool(self._fetches) or self._start_transfer is not None
 
     def close(self, now_ns: int) -> None:
-        """Tells the clients to drop their copies, and stops checking the replica's writes. Call it only if `is_unused`
-        holds, or `is_current` does not.
-        """
+        """Ends all delegations and removes the gate. Call it only if `is_unused` holds, or `is_current` does not."""
         self.copies.close(now_ns)
         for fetch in [*self._fetches, *self._unrecorded]:
             fetch.delegation.client.count(fetches=-1)
@@ -163,8 +159,8 @@ class CacheLeader:
     # --- Delegations --------------------------------------------------------------------------------------------------
 
     def admit(self, delegation: Delegation, now_ns: int) -> str:
-        """Registers `delegation`, a client's right to cache keys of the shard, and returns "", or returns why it is
-        refused. The client may answer reads from its cache only after a request to `extend` has been granted too.
+        """Registers `delegation` and returns "", or returns why it is refused. The client may serve copies only after
+        its first extension has been granted too.
         """
         reason = "limit" if delegation.client in self.copies.delegations else self._reason_against(delegation, now_ns)
         if not reason:
@@ -193,9 +189,8 @@ class CacheLeader:
         return "written" if self.gate.expects_end_of(delegation, now_ns) else ""
 
     def extend(self, delegation: Delegation, extend_at: float, now_ns: int, *, is_first: bool) -> None:
-        """Queues a client's request to use its cached keys for longer, or tells it to drop them if it may no longer
-        cache. `extend_at` is the client's clock reading, which the response repeats. Requests are usually handled at
-        the next tick, but one that `is_first` for `delegation` does not wait for it.
+        """Queues a request to extend `delegation`, or ends it if its client may no longer cache. `extend_at` is the
+        client's clock reading, which the grant repeats. Extensions usually wait for the next tick, except the first.
         """
         if reason := self._reason_against(delegation, now_ns):
             self.copies.end(delegation, reason, now_ns)
@@ -205,10 +200,7 @@ class CacheLeader:
             self._confirm_leadership(now_ns)
 
     def _confirm_leadership(self, now_ns: int) -> None:
-        """Starts a linearizable read to prove that this replica still leads, unless such a read is running. Its success
-        grants the clients' queued requests to use their caches for longer. A request stays queued while its client has
-        not acknowledged an earlier request to drop keys.
-        """
+        """Starts the linearizable read whose success grants the queued extensions, unless one is running."""
         if self._is_confirming:
             return
         due = []
@@ -226,9 +218,7 @@ class CacheLeader:
             self._context.ready_queue.add(self.replica)
 
     def _on_confirmed(self, extensions: list[_Extension], reply: Reply) -> None:
-        """Lets the clients in `extensions` use their cached keys for longer, if `reply`, the outcome of a linearizable
-        read, proves that this replica was still the leader.
-        """
+        """Grants `extensions` if `reply` proves that this replica was still the leader."""
         self._is_confirming = False
         if isinstance(reply.result, RaftCacheError) or not self.is_current:
             return
@@ -251,8 +241,8 @@ class CacheLeader:
     # --- Copies -------------------------------------------------------------------------------------------------------
 
     def fetch(self, delegation: Delegation, key: bytes, now_ns: int) -> None:
-        """Refuses or queues a client's request to cache `key`. A write of the key cancels a request that is still
-        queued. It ignores a repeat of a queued request, and a client that was told to drop all keys of the shard.
+        """Queues or refuses a request for a copy of `key`. A write of the key cancels a queued fetch. A repeat of a
+        queued fetch is ignored, and so is any fetch of a delegation that is ending.
         """
         if delegation.is_ending or delegation.keys.get(key):
             return
@@ -276,8 +266,7 @@ class CacheLeader:
             self._wake()
 
     def _serve_fetches(self, now_ns: int, budget: WorkBudget) -> None:
-        """Responds to clients' queued requests to cache a key, until `budget` is spent. Each request waits until all
-        entries that were in the log at its arrival are applied.
+        """Serves the queued fetches whose barrier is applied, until `budget` is spent.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -297,8 +286,7 @@ class CacheLeader:
             budget.charge(FETCH_WORK_BYTES + machine.table.work_bytes - before_bytes)
 
     def _send_copy(self, fetch: _QueuedFetch, now_ns: int) -> str:
-        """Sends a client the entry that it has asked to cache and returns "", or returns why it may not cache it. If
-        the key's slot is not yet in the replicated list of cached slots, it postpones `fetch` and also returns "".
+        """Sends the copy, or postpones `fetch` until its slot is recorded. Returns "", or the reason to refuse it.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -329,15 +317,13 @@ class CacheLeader:
         return ""
 
     def _record_slots(self, slots: set[Slot]) -> None:
-        """Proposes `slots` as the replicated list of slots with cached keys, unless it has just these, another such
-        proposal is in flight or has just failed, or the log has no space.
-        """
+        """Proposes `slots` as the cached slots, if that is a change and a proposal is possible now."""
         if not (self.slots.is_proposing or self.slots.has_failed or self.slots.is_exactly(slots)):
             if self._machine.is_open and not self._context.space.delete_refusal(self.replica):
                 self.slots.propose(slots, self._duration_ms, self._retry_unrecorded)
 
     def _retry_unrecorded(self) -> None:
-        """Requeues requests to cache a key that waited for its slot to enter the replicated list of cached slots."""
+        """Requeues the fetches that waited for their slot to be recorded."""
         self._fetches.extendleft(reversed(self._unrecorded))
         self._unrecorded = []
         self._wake()
@@ -345,9 +331,8 @@ class CacheLeader:
     # --- Progress -----------------------------------------------------------------------------------------------------
 
     def advance(self, now_ns: int, budget: WorkBudget) -> bool:
-        """Continues, where possible, the writes and the leader transfer that wait for clients to drop cached keys, and
-        the requests to cache keys. Returns whether any still wait, and so need another call after the node's next
-        event.
+        """Continues the waiting writes, fetches and leader transfer. Returns whether any still wait, and so need
+        another call in the next turn.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -366,9 +351,7 @@ class CacheLeader:
         return self._has_waiting_work()
 
     def tick(self, now_ns: int) -> None:
-        """Forgets the clients whose right to cache keys of the shard has expired, and starts to extend it for those
-        that have asked. From time to time, it removes unused slots from the replicated list of slots with cached keys.
-        """
+        """Revokes expired delegations, starts the queued extensions, and now and then shrinks the cached slots."""
         copies = self.copies
         for delegation in list(copies.delegations.values()):
             if now_ns >= delegation.expires_ns:
@@ -386,8 +369,8 @@ class CacheLeader:
             self._wake()
 
     def pause_caching(self, now_ns: int) -> bool:
-        """Asks all clients to drop their copies of the shard, and grants none for `CACHING_PAUSE_NS`. Returns whether no
-        client of this leader or of an earlier one can still answer a read from its cache.
+        """Ends all delegations, and grants none for `CACHING_PAUSE_NS`. Returns whether no client of this leader or of
+        an earlier one can still serve a copy.
         """
         self._paused_until_ns = now_ns + CACHING_PAUSE_NS
         for delegation in list(self.copies.delegations.values()):
@@ -406,9 +389,7 @@ class CacheLeader:
         self._wake()
 
     def _advance_transfer(self, start: Callable[[], None], now_ns: int) -> None:
-        """Calls `start`, which transfers the leadership, if the clients have dropped their cached keys and the log says
-        so, or if that has failed or taken too long. Otherwise it must be called again.
-        """
+        """Calls `start` if the copies are dropped and the log says so, or if that has failed or taken too long."""
         waited_ns = now_ns - self._transfer_asked_ns
         if (self.copies.delegations or self.copies.unfreed) and waited_ns < TRANSFER_WAIT_NS:
             return

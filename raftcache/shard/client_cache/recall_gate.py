@@ -31,13 +31,11 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, slot_of
 from raftcache.statemachine.operations import OptimisticCommit
 
 SESSION_WAIT_NS: Final[int] = 20 * MS
-"""How long a write that can hold up others, as in a session, waits for clients to drop its keys before it is refused
-for a retry. At 50,000 writes a second, a session's window of sequence numbers lasts so long.
+"""How long a write that can hold up others waits for a recall before it is refused. At 50,000 writes a second, a
+session's window of sequence numbers lasts so long.
 """
 RETRY_EXPECTED_NS: Final[int] = 1_000 * MS
-"""After a write was refused because its keys were cached, no client may begin to cache keys of their slots for this
-long, so that its retry can succeed.
-"""
+"""How long the slots of a refused write get no new copies, so that its retry can succeed."""
 _NEVER: Final = 1 << 61
 
 
@@ -71,9 +69,7 @@ class _ExpectedRetry:
 
 
 class RecallGate:
-    """Keeps each write of one leader out of the log until no client can answer reads of its keys from a cache. It
-    implements `KeyGate`.
-    """
+    """The `KeyGate` that keeps each write of one leader out of the log until no client can serve a copy of its keys."""
 
     def __init__(
         self,
@@ -84,9 +80,7 @@ class RecallGate:
         slots: CachedSlots,
         wake: Callable[[], None],
     ) -> None:
-        """Creates the gate. It calls `wake` whenever it delays a write. Its owner must then keep calling `take_ready`
-        to get the writes that may proceed.
-        """
+        """`wake` is called whenever a write is set aside. The gate's owner must then keep calling `take_ready`."""
         self._clock = env.clock
         self._observer = env.observer
         self._pending = pending
@@ -108,23 +102,19 @@ class RecallGate:
         self._check_at_ns = _NEVER
 
     def has_waiting(self) -> bool:
-        """Returns whether any write that had to wait for the caches of clients has not entered the log yet."""
+        """Returns whether any write that was set aside has not entered the log yet."""
         return bool(self._waiting)
 
     def expects_retries(self) -> bool:
-        """Returns whether a write was refused a moment ago because a client cached its key, and may be sent again."""
+        """Returns whether a write was refused with `RecallPending` a moment ago, and may be sent again."""
         return bool(self._refused)
 
     def expects_write_to(self, slot: Slot) -> bool:
-        """Returns whether a write to `slot` waits here or is about to be retried, so that no client may begin to cache
-        a key of it.
-        """
+        """Returns whether a write to `slot` waits here or is about to be retried."""
         return slot in self._waiting_by_slot or slot in self._refused
 
     def expects_end_of(self, delegation: Delegation, now_ns: int) -> bool:
-        """Returns whether a write that changes the whole namespace of `delegation`, such as a flush, waits here or is
-        about to be retried.
-        """
+        """Returns whether a write of the delegation's whole namespace waits here or is about to be retried."""
         write = self._namespace_write
         return write is not None and now_ns < write[1] and _affects(write[0], delegation)
 
@@ -140,9 +130,8 @@ class RecallGate:
     # --- Setting writes aside -----------------------------------------------------------------------------------------
 
     def sets_aside(self, request: Request) -> bool:
-        """Returns False if the write `request` may enter the log now. Otherwise it asks the clients to drop the written
-        keys from their caches, and returns True. The gate then keeps the write until `take_ready` returns or refuses
-        it.
+        """Returns False if the write may enter the log now. Otherwise it recalls the copies, keeps the write until
+        `take_ready` returns or refuses it, and returns True.
         """
         resumed = self._waiting.get(request) if self._resumed else None
         if resumed is not None:
@@ -159,7 +148,7 @@ class RecallGate:
         return False
 
     def _wait_for_keys(self, request: Request, written: WrittenKeys) -> None:
-        """Asks the clients to drop the keys that `request` writes, and adds it to the waiting writes."""
+        """Recalls the copies of the written keys, and sets `request` aside."""
         now_ns, namespace, operation = self._clock.monotonic_ns(), written.namespace, request.operation
         self._copies.recall(namespace, written.keys, now_ns)
         write = _WaitingWrite(request, written, now_ns)
@@ -180,9 +169,7 @@ class RecallGate:
         self._add(write)
 
     def _wait_for_namespaces(self, request: Request, written: WrittenNamespaces) -> bool:
-        """Asks the clients to drop all keys of the namespaces that `request` changes. Returns whether it must wait for
-        that, and then adds it to the waiting writes.
-        """
+        """Ends the delegations of the written namespaces. Returns whether it had to set `request` aside."""
         write = _WaitingWrite(request, written, self._clock.monotonic_ns())
         write.awaits_grace = bool(self._slots.inherited) and any(
             not is_pinned(number) and written.kept.get(number) != share.namespace.name
@@ -194,7 +181,7 @@ class RecallGate:
         return True
 
     def _add(self, write: _WaitingWrite) -> None:
-        """Adds `write` to those that wait for clients to drop cached keys, and schedules the next check of them."""
+        """Adds `write` to the waiting writes, and schedules their next check."""
         self._waiting[write.request] = write
         for slot in write.slots:
             self._waiting_by_slot[slot] = self._waiting_by_slot.get(slot, 0) + 1
@@ -203,9 +190,7 @@ class RecallGate:
         self._wake()
 
     def _forget(self, write: _WaitingWrite, *, is_retried: bool = False) -> None:
-        """Removes `write` from those that wait for clients to drop cached keys. It reports the wait to the metrics,
-        unless `is_retried` says that the write is being refused, and its sender will repeat it.
-        """
+        """Removes a waiting write, and reports its wait to the metrics unless its sender will retry it."""
         del self._waiting[write.request]
         self._resumed -= write.is_resumed
         for slot in write.slots:
@@ -218,9 +203,8 @@ class RecallGate:
     # --- Letting them go ----------------------------------------------------------------------------------------------
 
     def take_ready(self, now_ns: int) -> list[Request]:
-        """Returns, oldest first, the waiting writes whose keys no client caches any more. The caller must put them at
-        the front of the leader's queue. Writes that may wait only briefly, such as those of a session, are refused with
-        `RecallPending` when that time is up.
+        """Returns the waiting writes that may proceed, oldest first, and refuses those whose time is up. The caller
+        must put the returned ones at the front of the leader's queue.
         """
         # Writes that were resumed earlier must leave the queue first, or these would overtake them.
         if self._resumed or (now_ns < self._check_at_ns and self._checked_version == self._copies.version):
@@ -245,9 +229,7 @@ class RecallGate:
         return ready
 
     def _must_wait(self, write: _WaitingWrite, now_ns: int) -> bool:
-        """Returns whether a client may still cache a key that `write` changes. For a write of whole namespaces, it also
-        asks the clients to drop them.
-        """
+        """Returns whether `write` could still make a copy stale. For whole namespaces, it ends their delegations."""
         written, copies = write.written, self._copies
         in_grace_period = write.awaits_grace and bool(self._slots.inherited)
         if isinstance(written, WrittenKeys):
@@ -262,9 +244,7 @@ class RecallGate:
         return in_grace_period or any(each.client in copies.delegations for each in affected)
 
     def _refuse(self, write: _WaitingWrite, now_ns: int) -> None:
-        """Answers a write that waits for clients to drop cached keys with `RecallPending`, which asks for a retry. For
-        `RETRY_EXPECTED_NS`, no client may begin to cache a key of its slots.
-        """
+        """Replies with `RecallPending`, and keeps new copies out of the write's slots for `RETRY_EXPECTED_NS`."""
         self._forget(write, is_retried=True)
         for slot in write.slots:
             self._refused.setdefault(slot, _ExpectedRetry()).refused_ns = now_ns
@@ -276,9 +256,8 @@ class RecallGate:
         self._pending.reply(write.request, refusal, self._machine.shard)
 
     def tick(self, now_ns: int) -> None:
-        """Among the writes that wait for clients to drop cached keys, forgets those that are answered already, for
-        example by a timeout. The next `take_ready` checks whether the others may proceed. It also stops expecting
-        retries of writes that were refused at least `RETRY_EXPECTED_NS` ago.
+        """Forgets the writes that have a reply already, as after a timeout, and the retries that are no longer
+        expected. The next `take_ready` checks all other writes.
         """
         for write in [write for write in self._waiting.values() if write.request.replied]:
             self._forget(write)
@@ -290,9 +269,7 @@ class RecallGate:
         self._check_at_ns = now_ns
 
     def take_all(self) -> list[Request]:
-        """Removes and returns all writes that were delayed because clients cached their keys, including those that are
-        back in the leader's queue but not yet in the log.
-        """
+        """Removes and returns all waiting writes, including those that are back in the leader's queue."""
         writes = list(self._waiting.values())
         for write in writes:
             self._forget(write)
@@ -301,7 +278,4 @@ class RecallGate:
 
 
 def _affects(written: WrittenNamespaces, delegation: Delegation) -> bool:
-    """Returns whether a write of whole namespaces, such as a flush, changes the keys that one client may cache.
-    `delegation` names the namespace of those keys.
-    """
     return written.kept.get(delegation.namespace) != delegation.namespace_name

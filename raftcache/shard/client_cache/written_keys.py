@@ -64,9 +64,7 @@ _HARMLESS: Final[frozenset[type[Operation]]] = frozenset(
 
 
 def written_by(operation: Operation) -> WrittenKeys | WrittenNamespaces | None:
-    """Returns the keys or namespaces that clients must remove from their caches before the write `operation` may enter
-    the log, or None if it cannot make any cached copy stale.
-    """
+    """Returns the keys or namespaces whose copies the write `operation` could make stale, or None if there are none."""
     if isinstance(operation, KeyOperation):
         return WrittenKeys(operation.namespace, [operation.key])
     if isinstance(operation, (PutMany, DeleteMany, Evict)):
