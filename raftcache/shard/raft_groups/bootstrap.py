@@ -31,8 +31,8 @@ FIRST_TERM = Term(1)
 
 
 def session_limits(limits: LimitsSection) -> dict[str, int]:
-    """Returns, by name, the limits on client sessions, which make retried writes apply only once. A cluster stores them
-    at its creation and never changes them, because state machines with different limits would diverge.
+    """Returns the limits on sessions, by name. A cluster stores them at its creation and never changes them, because
+    state machines with different limits would diverge.
     """
     return {
         "session_window": limits.session_window,
@@ -49,9 +49,7 @@ def first_snapshot_meta(shard: ShardMetadata) -> SnapshotMeta:
 
 
 def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardMetadata, limits: LimitsSection) -> None:
-    """Writes the initial state machine of a new shard into `records`. For the catalog (the shard that stores the
-    cluster metadata) it also writes that metadata, as the first key.
-    """
+    """Writes the initial state of a new shard into `records`. That of the catalog includes the cluster metadata."""
     configuration = encode_configuration(first_snapshot_meta(shard).configuration)
     catalog = shard.shard == CATALOG_SHARD
     StateMachine.create(

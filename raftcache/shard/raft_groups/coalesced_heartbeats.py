@@ -23,15 +23,11 @@ _REPLICA: Final = struct.Struct("<Q")
 
 
 class QuiescedLeaders:
-    """The leaders on this node whose groups are quiesced (idle, and without Raft heartbeats), and that have a follower
-    on one particular other node. It builds the one coalesced heartbeat that tells that node that all of them are alive.
-    """
+    """The quiesced leaders on this node that have a follower on one other node. It builds the heartbeat to that node."""
 
     def __init__(self) -> None:
         self.reachable: dict[ReplicaId, Replica] = {}
-        """The leaders whose follower was responding when they quiesced, by that follower's id. The heartbeat names
-        these.
-        """
+        """The leaders that the heartbeat names, by the id of their follower, which responded when they quiesced."""
         self.unreachable: dict[ReplicaId, Replica] = {}
         """The leaders that quiesced while the other node was down, by their follower's id. The heartbeat does not name
         them, and the node's first response unquiesces them.
@@ -42,9 +38,7 @@ class QuiescedLeaders:
         self._digest = self._confirmed = b""
 
     def add(self, follower: ReplicaId, leader: Replica) -> None:
-        """Adds the leader of an idle group, which is stopping its own heartbeats, to the shared heartbeat for the node
-        of its `follower`. If that follower is down, the leader is only noted, to be woken when the node returns.
-        """
+        """Adds a quiescing leader to the heartbeat, or to `unreachable` if its `follower` is down."""
         if not leader.raft.progress[follower].responsive:
             self.unreachable[follower] = leader
             return
@@ -55,18 +49,13 @@ class QuiescedLeaders:
         self._digest = b""
 
     def remove(self, follower: ReplicaId) -> None:
-        """Takes the leader of `follower` out of the heartbeat that idle groups share, because it becomes active and
-        sends its own heartbeats again.
-        """
+        """Removes the leader of `follower`, because it is becoming active again."""
         if self.unreachable.pop(follower, None) is None:
             del self.reachable[follower], self._encoded[follower]
             self._digest = b""
 
     def encode_heartbeat(self) -> bytes:
-        """Returns the next coalesced heartbeat, the one message that replaces the heartbeats of all idle groups to the
-        other node. It holds the digest of the list of groups, and the list itself unless that node has confirmed the
-        digest.
-        """
+        """Returns the next heartbeat, which includes the list unless the other node has confirmed its digest."""
         if self._digest and self._digest == self._confirmed:
             return self._digest
         lines = b"".join(self._encoded.values())
@@ -74,9 +63,7 @@ class QuiescedLeaders:
         return self._digest + lines
 
     def on_response(self, response: bytes) -> list[Replica]:
-        """Records the other node's response to the heartbeat that all idle groups share. Returns the leaders that must
-        become active again, because their follower is not in the state that the heartbeat named, or its node is back.
-        """
+        """Records a response. Returns the leaders to unquiesce: their follower's state differs, or its node is back."""
         if len(response) < DIGEST_BYTES or len(response) % _REPLICA.size:
             self._confirmed = b""
             return []
@@ -86,9 +73,7 @@ class QuiescedLeaders:
 
 
 class QuiescedFollowers:
-    """The followers on this node whose leaders, on one particular other node, are quiesced (idle, and sending no Raft
-    heartbeats). That node lists them in one coalesced heartbeat instead, and this is its last list.
-    """
+    """The followers on this node that the last coalesced heartbeat from one other node has listed."""
 
     def __init__(self) -> None:
         self.positions: dict[ReplicaId, tuple[Term, Index]] = {}
@@ -101,9 +86,8 @@ class QuiescedFollowers:
         self._digest = b""
 
     def on_heartbeat(self, heartbeat: bytes) -> bool:
-        """Reads a coalesced heartbeat, in which another node lists all idle groups that it leads, and wakes the
-        followers that it no longer lists with the same term and index. Returns False if it holds only the digest of a
-        list that is unknown here.
+        """Reads a heartbeat, and wakes the followers that it no longer lists with the same term and index. Returns
+        False if it holds only an unknown digest.
 
         Raises: `struct.error` if the heartbeat is malformed.
         """
@@ -119,8 +103,5 @@ class QuiescedFollowers:
         return True
 
     def encode_response(self, refusing: list[ReplicaId]) -> bytes:
-        """Returns the response to the last heartbeat that another node sent for all its idle groups. It holds that
-        heartbeat's digest, and the ids in `refusing`: the followers that are not in the state that it named, and whose
-        leaders must wake up.
-        """
+        """Returns the response to the last heartbeat. `refusing` are the followers whose state differs."""
         return self._digest + b"".join([_REPLICA.pack(follower) for follower in refusing])

@@ -63,9 +63,7 @@ nodes are shutting down too, so it stays.
 
 
 class LeaderTransfers:
-    """Transfers the leaderships of this node's replicas: to each shard's preferred replica, away from a full or slow
-    disk, and before a shutdown. There is one per node, used only on the event loop.
-    """
+    """Transfers the leaderships of this node's replicas. There is one per node, used only on the event loop."""
 
     def __init__(
         self,
@@ -76,8 +74,8 @@ class LeaderTransfers:
         space_guard: SpaceGuard,
         prepare: Callable[[Replica, Callable[[], None]], None],
     ) -> None:
-        """Creates the component that moves this node's leaderships. Before each transfer, `prepare` gets the leader and
-        the function that starts the transfer, and calls that at once or when clients have dropped their cached keys.
+        """Before each transfer, `prepare` gets the leader and the function that starts the transfer. It calls that at
+        once, or when clients have dropped their copies.
         """
         self._prepare = prepare
         self.draining = False
@@ -100,22 +98,16 @@ class LeaderTransfers:
 
     @property
     def accepts_leadership(self) -> bool:
-        """Whether this node accepts leader transfers. It does not while it is shutting down, is drained, or refuses
-        writes.
-        """
+        """Whether this node accepts leader transfers."""
         return not self.draining and not self._space_guard.write_refusal and not self._is_drained(self._registry.node)
 
     def full_nodes(self) -> set[NodeId]:
-        """Returns the nodes, this one included, that refuse writes for lack of disk space or memory, according to their
-        last reports.
-        """
+        """Returns the nodes, this one included, that last reported too little disk space or memory for writes."""
         others = {node for node, there in self._health_monitor.peers.items() if not there.accepts_writes}
         return others | {self._registry.node} if self._space_guard.write_refusal else others
 
     def stuck_nodes(self) -> set[NodeId]:
-        """Returns the nodes, this one included, whose log takes `STUCK_NS` or longer to sync, according to their last
-        reports.
-        """
+        """Returns the nodes, this one included, that last reported a log latency of `STUCK_NS` or more."""
         others = {node for node, there in self._health_monitor.peers.items() if there.latency.current_ns >= STUCK_NS}
         return others | {self._registry.node} if self._latency.current_ns() >= STUCK_NS else others
 
@@ -226,9 +218,8 @@ class LeaderTransfers:
     # --- To the preferred replica -------------------------------------------------------------------------------------
 
     def maybe_transfer_new_shard(self, replica: Replica, shard: ShardMetadata) -> bool:
-        """Transfers the leadership of a shard that a split has just created to its preferred replica, if another one
-        has won the election. Clients would otherwise be redirected twice. It tries once in a term, and returns whether
-        a transfer is in progress.
+        """Transfers the leadership of a new child to its preferred replica, because clients would otherwise be
+        redirected twice. It tries once in a term, and returns whether that transfer is in progress.
         """
         raft, preferred = replica.raft, shard.replicas[0].replica
         if raft.term <= NEW_SHARD_TERM_MAX and raft.is_transfer_candidate(preferred) and not _attempts_in_term(replica):
@@ -236,12 +227,10 @@ class LeaderTransfers:
         return raft.lead_transferee == preferred
 
     def _transfer_one_to_preferred(self) -> None:
-        """Starts to transfer at most one leadership to its shard's *preferred* replica, the first that the cluster
-        metadata lists.
+        """Starts to transfer at most one leadership to its preferred replica, the first that the metadata lists.
 
-        The metadata spreads preferred replicas over the nodes, so leaders spread too, and return after a restart. The
-        target must be caught up, so that no client waits. Its node is asked first, because one that is shutting down or
-        full would send the leadership back again and again.
+        The target must be caught up, so that no client waits. Its node is asked first, because one that is shutting
+        down or full would send the leadership back again and again.
         """
         if self._checking_preferred or self.draining:
             return
@@ -267,10 +256,7 @@ class LeaderTransfers:
             return
 
     def _may_transfer_to_preferred(self, replica: Replica, shard: ShardMetadata) -> bool:
-        """Returns whether `replica` may now give its leadership to the shard's preferred replica, the one that should
-        lead so that leaders are spread. It must have led for long enough, no membership change or transfer may be in
-        progress, and the target must be caught up.
-        """
+        """Returns whether `replica` has led for long enough, and its group and the preferred replica are ready."""
         if not replica.is_leader or shard.change is not None or not shard.replicas:
             return False
         preferred = shard.replicas[0].replica
@@ -286,9 +272,8 @@ class LeaderTransfers:
     def _on_preferred_health(
         self, shard_id: ShardId, node: NodeId, preferred: ReplicaId, epoch: int, response: PeerHealth | RaftCacheError
     ) -> None:
-        """Handles the health report of the node whose replica should lead the shard (its `preferred` one, by which
-        leaders are spread). It transfers the leadership there, or backs off if that node declines or is slow. Nothing
-        is transferred if the cluster metadata has changed since `epoch`.
+        """Transfers the leadership to `preferred`, or backs off if its node declines or is slow. Nothing is transferred
+        if the cluster metadata has changed since `epoch`.
         """
         self._checking_preferred = False
         registry = self._registry
@@ -309,10 +294,7 @@ class LeaderTransfers:
     # --- Away from a disk that is full or slow ------------------------------------------------------------------------
 
     def _compare_latency(self) -> None:
-        """Compares this node's log sync latency with those that the connected nodes report. Once one of them has been
-        far faster for `OUTPACED_TICKS` in a row, the local disk counts as slow ("outpaced"), so that leaderships move
-        away.
-        """
+        """Marks the log as outpaced once a connected node's log has been far faster for `OUTPACED_TICKS` in a row."""
         here_ns, network = self._latency.steady_ns(), self._env.network
         outpaced = any(
             outpaces(there.latency, slow_ns=here_ns) and network.connected(node)
@@ -356,9 +338,7 @@ class LeaderTransfers:
                 self._offer_leadership(replica, candidates)
 
     def _candidates(self, replica: Replica) -> list[tuple[NodeId, ReplicaId]]:
-        """Returns the voters, each with its node, that could take over from `replica` and whose nodes last reported
-        better health than this one has.
-        """
+        """Returns the voters, with their nodes, that could take over from `replica` and are on healthier nodes."""
         candidates = []
         for peer in replica.raft.progress:
             node = self._registry.node_of(peer)
@@ -373,9 +353,7 @@ class LeaderTransfers:
         return candidates
 
     def _offer_leadership(self, replica: Replica, candidates: list[tuple[NodeId, ReplicaId]]) -> None:
-        """Asks the candidates' nodes one after the other, and transfers `replica`'s leadership to the first that
-        accepts it.
-        """
+        """Asks the candidates' nodes in turn, and transfers the leadership to the first that accepts it."""
         if candidates:
             node, peer = candidates[0]
             self._env.rpc.call(
@@ -402,9 +380,7 @@ class LeaderTransfers:
         others: list[tuple[NodeId, ReplicaId]],
         response: PeerHealth | RaftCacheError,
     ) -> None:
-        """Handles the health that `peer`'s node has reported. It transfers the leadership to `peer` if that node is a
-        better place, and otherwise asks the next of `others`.
-        """
+        """Transfers the leadership to `peer` if its node is a better place, and otherwise asks the next of `others`."""
         if (
             not self._registry.is_running(replica)
             or not replica.is_leader
@@ -419,9 +395,7 @@ class LeaderTransfers:
             self._offer_leadership(replica, others)
 
     def _is_better_node(self, there: PeerHealth) -> bool:
-        """Returns whether a node with the health `there` is a better place for leaders than this one: it accepts
-        writes, and it is much faster or this node accepts no leadership.
-        """
+        """Returns whether a node with the health `there` is a better place for leaders than this one."""
         faster = is_much_slower(here_ns=self._latency.current_ns(), there_ns=there.latency.current_ns)
         if self._latency.outpaced and not faster:
             faster = outpaces(there.latency, slow_ns=self._latency.steady_ns())
@@ -430,10 +404,7 @@ class LeaderTransfers:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_health_request(self, replica_id: ReplicaId) -> PeerHealth:
-        """Returns this node's log latency, whether it has space for writes and deletes, and whether the named replica
-        would accept a leadership. Other nodes ask for that (the RPC `PEER_HEALTH`) periodically, and before they
-        transfer a leadership here.
-        """
+        """Serves `PEER_HEALTH`: returns this node's health, and whether the replica would accept a leadership."""
         replica = self._registry.replicas.get(replica_id)
         able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.is_replaying
         space_guard = self._space_guard
@@ -446,9 +417,7 @@ class LeaderTransfers:
 
 
 def _attempts_in_term(replica: Replica) -> dict[ReplicaId, int]:
-    """Returns, for each voter, how many leader transfers to it `replica` has tried without success in its current term
-    as the leader. The caller may update the returned dictionary.
-    """
+    """Returns how many transfers `replica` has tried to each voter in this term. The caller may update the counts."""
     if replica.transfer.term != replica.raft.term:
         replica.transfer.term, replica.transfer.by_target = replica.raft.term, {}
     return replica.transfer.by_target

@@ -67,9 +67,7 @@ class AbsentReplica:
 
 
 class ReplicaLifecycle:
-    """Opens this node's replicas at the start, creates and destroys them as the cluster metadata demands, and rebuilds
-    or stops those that fail. There is one per node, used only on the event loop.
-    """
+    """Manages this node's replicas, and rebuilds or stops those that fail. It is used only on the event loop."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, pending: PendingRequests
@@ -93,9 +91,7 @@ class ReplicaLifecycle:
         self._rebuild_ticks: dict[ReplicaId, int] = {}
         """The tick at which each stopped replica is rebuilt next."""
         self._match_failed = False
-        """Whether the disk was too full to create or destroy a replica as the cluster metadata demands. That is retried
-        every second.
-        """
+        """Whether the disk was too full to create or destroy a replica. That is retried every second."""
 
     def open_all(self) -> Iterator[None]:
         """Opens every replica that the write-ahead log knows, and yields after each so that the event loop can run.
@@ -114,9 +110,7 @@ class ReplicaLifecycle:
         self._timers.every(BACKOFF_TICKS_MIN, self._retry_failed_match)
 
     def _retry_due(self) -> None:
-        """Tries again to open the replicas that failed to open, and to rebuild those whose state was damaged, if their
-        backoff has ended.
-        """
+        """Tries again to open or rebuild the replicas whose backoff has ended."""
         for replica_id, absent in list(self.absent.items()):
             if absent.due_tick <= self._timers.now:
                 absent.due_tick = NEVER
@@ -129,16 +123,11 @@ class ReplicaLifecycle:
                     self._reopen_soon(replica)
 
     def _retry_failed_match(self) -> None:
-        """Schedules another attempt to create and destroy replicas as the cluster metadata demands, if the last one
-        found the disk full.
-        """
         if self._match_failed:
             self.match_metadata_soon()
 
     def not_serving(self) -> list[tuple[ShardId, str]]:
-        """Returns the shards whose replica on this node has stopped after an error or could not be opened, each with
-        the reason.
-        """
+        """Returns the shards whose replica on this node is stopped or absent, each with the reason."""
         stopped = [(replica.shard, replica.stopped) for replica in self._registry.replicas.values() if replica.stopped]
         return stopped + [(absent.shard, absent.reason) for absent in self.absent.values()]
 
@@ -205,9 +194,7 @@ class ReplicaLifecycle:
             self._set_absent(replica_id, AbsentReplica(shard, f"{type(error).__name__}: {error}", 0, attempts))
 
     def _set_absent(self, replica_id: ReplicaId, absent: AbsentReplica) -> None:
-        """Records and reports that a replica that should run on this node could not be opened. It schedules another
-        attempt with exponential backoff, unless `absent.due_tick` is `NEVER`.
-        """
+        """Records and reports an absent replica, and schedules a retry unless `absent.due_tick` is `NEVER`."""
         if absent.due_tick != NEVER:
             absent.due_tick = self._timers.now + _backoff_ticks(absent.attempts + 1)
         self.absent[replica_id] = absent
@@ -290,13 +277,10 @@ class ReplicaLifecycle:
         return machine
 
     def _on_damage(self, shard: ShardId, path: str, found: str) -> None:
-        """Reports that the file at `path`, which belongs to the state of `shard`, has the damage `found`."""
         self._observer.event("damage_found", shard=shard, file=path, reason=found)
 
     def _on_verified(self, replica: Replica) -> None:
-        """Reopens a replica after the verification of its checkpoint, as soon as no sync of the log is in flight. The
-        reopened replica starts from the checkpoint if that is intact, and otherwise asks for a snapshot.
-        """
+        """Schedules reopening a replica whose verification has ended, whether or not its checkpoint is intact."""
 
         def reopen() -> None:
             if self._registry.is_running(replica) and replica.is_verifying:
@@ -308,15 +292,11 @@ class ReplicaLifecycle:
     # --- Following the cluster metadata -------------------------------------------------------------------------------
 
     def match_metadata_soon(self) -> None:
-        """Schedules creating the replicas that the cluster metadata assigns to this node, and destroying those that
-        have left their groups. That happens between two syncs of the log.
-        """
+        """Schedules creating and destroying replicas, so that this node has those that the metadata assigns to it."""
         self._log.between_syncs("match", self._match_metadata)
 
     def _match_metadata(self) -> None:
-        """Destroys the replicas that have left their groups, and creates those that the cluster metadata newly assigns
-        to this node. If the disk is full, it is retried later.
-        """
+        """Destroys the replicas that have left their groups, and creates the newly assigned ones."""
         reported, self._match_failed = self._match_failed, False
         metadata = self._registry.metadata
         wanted = {
@@ -442,9 +422,7 @@ class ReplicaLifecycle:
         self._log.between_syncs(f"reopen {replica.replica_id}", partial(self._reopen, replica))
 
     def _reopen(self, replica: Replica) -> None:
-        """Opens a replica that was stopped for a rebuild anew from disk, and replaces the stopped `Replica` object. If
-        that fails, it schedules another attempt.
-        """
+        """Replaces a stopped replica with one opened anew from disk. If that fails, it schedules another attempt."""
         if self._registry.replicas.get(replica.replica_id) is not replica:
             return
         try:
@@ -485,8 +463,6 @@ class ReplicaLifecycle:
 
 
 def _backoff_ticks(attempts: int) -> int:
-    """Returns the ticks to wait after `attempts` failures in a row. The wait doubles with each, up to
-    `BACKOFF_TICKS_MAX`.
-    """
+    """Returns the ticks to wait after `attempts` failures in a row."""
     assert attempts > 0, attempts
     return int(min(BACKOFF_TICKS_MIN << min(attempts - 1, 16), BACKOFF_TICKS_MAX))

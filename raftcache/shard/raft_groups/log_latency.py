@@ -67,8 +67,7 @@ class LogLatency:
     )
 
     def __init__(self, clock: Clock, *, hang_ns: int, cpu_ns: Callable[[], int]) -> None:
-        """Creates a tracker without measurements. `cpu_ns` returns the CPU time that the process has used, which does
-        not count as the disk's.
+        """`cpu_ns` returns the CPU time that the process has used.
 
         A disk that has not responded for `hang_ns` counts as hanging. That must be shorter than an election timeout, so
         that a leader transfers its leadership before the others start an election.
@@ -124,9 +123,7 @@ class LogLatency:
         return LatencyReport(max(self._mean_ns, self.pending_ns()), self.worst_ns(), self.steady_ns(), measured)
 
     def steady_ns(self) -> int:
-        """Returns the duration of the shortest of the log's last few syncs, without the CPU time that the process used
-        meanwhile. Single slow syncs do not raise it, so it shows a disk that is always slow.
-        """
+        """Returns the steady latency: the shortest of the last few syncs, less the CPU time used meanwhile."""
         return max(0, min(self._recent_ns.copy()))  # a thread may append
 
     def worst_ns(self) -> int:
@@ -150,24 +147,17 @@ class LogLatency:
 
 
 def is_much_slower(*, here_ns: int, there_ns: int) -> bool:
-    """Returns whether a log with the latency `here_ns` is slow, and so much slower than one with `there_ns` that
-    leaderships should move there.
-    """
+    """Returns whether the log latency `here_ns` is so far above `there_ns` that leaderships should move there."""
     return here_ns >= SLOW_NS and here_ns >= SLOWER_FACTOR * there_ns
 
 
 def outpaces(fast: LatencyReport, *, slow_ns: int) -> bool:
-    """Returns whether the log that reported `fast` is so much faster than one with the steady latency `slow_ns` that
-    leaderships should move to it.
-    """
+    """Returns whether the log that reported `fast` outpaces one with the steady latency `slow_ns`."""
     return fast.measured and slow_ns >= OUTPACED_NS and slow_ns >= OUTPACED_FACTOR * fast.current_ns
 
 
 def may_return_to_preferred(*, here: LatencyReport, preferred: LatencyReport) -> bool:
-    """Returns whether a leadership may go from this node to the shard's preferred node (the one that should normally
-    lead it), judging by the sync latencies of both logs. It may not if that node is so slow that the leadership would
-    soon leave it again.
-    """
+    """Returns whether the preferred node's log is fast enough that a leadership would not soon leave it again."""
     if outpaces(here, slow_ns=2 * preferred.steady_ns):
         return False
     sound = preferred.worst_ns < SLOW_NS or preferred.worst_ns <= SLOWER_FACTOR // 2 * here.worst_ns

@@ -28,9 +28,7 @@ ENTRY_OVERHEAD_BYTES = 100
 
 
 def needs_space(ready: Ready) -> bool:
-    """Returns whether persisting `ready` appends to the log. A term and a vote are overwritten in place, and need no
-    space.
-    """
+    """Returns whether persisting `ready` appends to the log."""
     return bool(ready.entries) or (ready.snapshot is not None and not ready.snapshot_keeps_log)
 
 
@@ -47,9 +45,8 @@ def split_ready(ready: Ready) -> tuple[Ready | None, Ready]:
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
-    """Returns the `Ready`s that wait for space in a full log, without those that have only messages and are not their
-    replica's newest such one. The newest acknowledgement includes the older ones, so this keeps the backlog from
-    growing.
+    """Returns `held` with only each replica's newest of the `Ready`s that have nothing but messages. The newest
+    acknowledgement includes the older ones, so this keeps the backlog from growing.
     """
     kept: list[ReplicaReady] = []
     spoken: set[ReplicaId] = set()
@@ -75,9 +72,7 @@ def backlogged_replicas(waiting: Sequence[ReplicaReady], bytes_max: int) -> set[
 
 
 def _depends_on_log(message: Message) -> bool:
-    """Returns whether the message states how far its sender's log reaches, so that it must wait until those entries are
-    durable.
-    """
+    """Returns whether the message states how far its sender's log reaches, and so must wait until that is durable."""
     return isinstance(message, RequestVote) or (isinstance(message, AppendEntriesReply) and not message.rejected)
 
 
@@ -110,9 +105,7 @@ def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[Replic
 
 
 def _has_client_data(shard: ShardId, ready: Ready) -> bool:
-    """Returns whether `ready` would add client data to the log: a snapshot, or commands that grow a shard other than
-    the one with the cluster metadata. A nearly full log holds such data back.
-    """
+    """Returns whether `ready` has a snapshot that replaces the log, or commands that add data outside the catalog."""
     if ready.snapshot is not None and not ready.snapshot_keeps_log:
         return True
     return shard != CATALOG_SHARD and any(

@@ -48,9 +48,7 @@ lost them. While the log is full, each replica still yields some ten a second, o
 
 
 class LogWriter:
-    """Writes the entries and votes of all replicas on this node to their shared write-ahead log, with one fdatasync per
-    batch. All its methods are called on the event loop.
-    """
+    """Writes the entries and votes of all replicas on this node in batches. It is used only on the event loop."""
 
     def __init__(
         self,
@@ -61,9 +59,7 @@ class LogWriter:
         *,
         persisted: Callable[[list[ReplicaReady]], None],
     ) -> None:
-        """Creates the writer that batches the entries and votes of all replicas into `wal`. `persisted` is called with
-        each batch of replicas and their `Ready`s once it is durable.
-        """
+        """`persisted` is called with each batch once it is durable."""
         settings = env.settings
         self.full_reason = ""
         """Why the log refuses entries now, or "" while it accepts them."""
@@ -100,26 +96,20 @@ class LogWriter:
         self._compactions: dict[ReplicaId, ReplicaWrite] = {}
         """The newest log compaction of each replica that waits to be written with the next batch."""
         self._between_syncs: dict[str, Callable[[], None]] = {}
-        """The actions that wait to run between two syncs, by name. A newer action replaces an older one of the same
-        name.
-        """
+        """The actions that wait to run between two syncs, by name."""
         self._sync_mean_ns = 0
         self._preallocating = self._closed = False
         self._was_full = False
         """Whether the log was full at the last attempt to write, so that this has been reported already."""
 
     def is_impaired(self) -> bool:
-        """Returns whether new entries would wait long to become durable, because the log is full or its disk
-        is slow.
-        """
+        """Returns whether new entries would wait long to become durable, because the log is full or slow."""
         return bool(self.full_reason or self.starved_reason) or self.latency.is_slow()
 
     # --- Collecting the batch -----------------------------------------------------------------------------------------
 
     def add(self, replica: Replica, ready: Ready) -> None:
-        """Adds a replica's `Ready` to the next batch, if it has anything to persist or any message that must wait for a
-        sync.
-        """
+        """Adds `ready` to the next batch, if it has anything to persist or a message that must wait for a sync."""
         if not ready.must_sync and not ready.messages_after_persist:
             return
         if len(self._batch) >= READIES_HELD_MAX and not ready.must_sync:
@@ -152,9 +142,7 @@ class LogWriter:
             self._ready_queue.schedule_turn()
 
     def between_syncs_in_thread(self, name: str, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """Runs the blocking `work` in a thread while nothing else uses the log, and then `done` on the event loop. A
-        later action with the same `name` replaces it if it has not started yet.
-        """
+        """Like `between_syncs`, but runs the blocking `work` in a thread, and then `done` on the event loop."""
         self.between_syncs(name, partial(self._run_disk_work, work, done, others=True))
 
     def close(self) -> None:
@@ -168,9 +156,7 @@ class LogWriter:
     # --- Writing and syncing ------------------------------------------------------------------------------------------
 
     def persist(self) -> None:
-        """Writes the batch to the log and starts its fdatasync. If a sync is in flight, it does nothing and the batch
-        waits for the next call.
-        """
+        """Writes the batch and starts its fdatasync. If a sync is in flight, the batch waits for the next call."""
         if self.syncing or not (self._batch or self._compactions):
             return
         if self.wal.needs_spare:
@@ -211,16 +197,12 @@ class LogWriter:
         )
 
     def finish_turn(self) -> None:
-        """Persists the entries and votes that are still unwritten at the end of an event-loop iteration, and runs the
-        actions that wait for a moment in which no sync is in flight.
-        """
+        """Persists the batch, and runs the actions that wait for a moment between two syncs."""
         self.persist()
         self._run_between_syncs()
 
     def tick(self) -> None:
-        """Does the log's periodic work: finds the replicas that must accept no more entries because too many wait for
-        the disk, retries writing if the log was full, and preallocates the next segment file in a thread if it is due.
-        """
+        """Updates `backlogged`, retries writing if the log was full, and preallocates the next segment if it is due."""
         self.backlogged = backlogged_replicas(self._batch, self._settings.backlog_bytes_max)
         if self.full_reason and not self.syncing:
             self._retry_full_log()
@@ -233,9 +215,7 @@ class LogWriter:
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
-        """Clears the mark that the write-ahead log is full, so that the next batch of entries tries to write again.
-        Queued log compactions are written first, because they are small and free space.
-        """
+        """Lets the next batch try to write again. Queued compactions go first, because they are small and free space."""
         side, self._compactions = self._compactions, {}
         try:
             self.wal.write([*side.values()], use_reserve=True)
@@ -245,9 +225,6 @@ class LogWriter:
         self._ready_queue.schedule_turn()
 
     def _on_preallocated(self) -> None:
-        """Notes that the thread that preallocates the log's next segment file has ended, so that a later tick may start
-        another.
-        """
         self._preallocating = False
 
     def housekeep(self) -> None:
@@ -286,9 +263,8 @@ class LogWriter:
         return True
 
     def _write_what_fits(self, batch: list[ReplicaReady]) -> tuple[list[ReplicaReady], bool]:
-        """Writes the part of `batch` that a full log still accepts: votes, and essential entries that fit into the
-        space reserved for them. The rest is kept for later. Returns the accepted part, and whether anything was
-        written.
+        """Writes the part of `batch` that a full log still accepts, and holds the rest back. Returns the accepted part,
+        and whether anything was written.
         """
         passing = self._hold_back(batch, self.wal.free_bytes)
         try:
@@ -359,9 +335,7 @@ class LogWriter:
         self._scheduler.run_blocking(timed, finished)
 
     def _on_synced(self, batch: list[ReplicaReady], took_ns: int, spans: list[Span]) -> None:
-        """Records the duration of a finished sync, reports its batch as durable, and sends the messages that waited for
-        it.
-        """
+        """Reports a synced batch as durable, and sends the messages that waited for it."""
         for span in spans:
             span.end()
         self._sync_mean_ns += (took_ns - self._sync_mean_ns) // 16
@@ -374,9 +348,6 @@ class LogWriter:
             self._maybe_preallocate()
 
     def _run_between_syncs(self) -> None:
-        """Runs the queued actions that need the write-ahead log to themselves, in order, for as long as no write or
-        sync is in flight.
-        """
         while self._between_syncs and not self.syncing:
             self._between_syncs.pop(next(iter(self._between_syncs)))()
 

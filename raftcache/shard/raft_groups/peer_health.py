@@ -62,9 +62,7 @@ class PeerHealthMonitor:
         self._ready_queue = ready_queue
         self._timers = env.timers
         self.peers: dict[NodeId, PeerHealth] = {}
-        """The last health that each other node has reported. Every node polls, so that a new leader knows it
-        already.
-        """
+        """Each other node's last reported health. Every node polls, so that a new leader knows it already."""
 
     def start_timers(self) -> None:
         """Starts to decide, once a second, whether each leader accepts writes, and to poll the other nodes."""
@@ -72,9 +70,7 @@ class PeerHealthMonitor:
         self._timers.every(POLL_EVERY_TICKS, self._poll_peers)
 
     def _check_leaders(self) -> None:
-        """Decides for each leader on this node whether it must refuse writes because no majority of its voters has disk
-        space and memory for them, going by the other nodes' last reports.
-        """
+        """Decides for each leader on this node whether it must refuse writes, going by the peers' last reports."""
         registry = self._registry
         before, self._probes = self._probes, {}
         for replica in registry.replicas.values():
@@ -85,7 +81,6 @@ class PeerHealthMonitor:
                 replica.space.quorum_refusal, replica.space.refuses_deletes = "", False
 
     def _poll_peers(self) -> None:
-        """Asks every other connected node for its health: whether it has free space, and how fast its log is."""
         registry = self._registry
         deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
         for node in sorted(registry.metadata.nodes):
@@ -98,9 +93,7 @@ class PeerHealthMonitor:
             self.peers[node] = response
 
     def _check_quorum_space(self, replica: Replica, probe: StallProbe | None) -> None:
-        """Sets whether the leader `replica` refuses writes, and even deletes, because no majority of its voters has
-        space for them.
-        """
+        """Sets whether the leader refuses writes, or even deletes, because no majority has space for them."""
         full = self._needed_for_quorum(
             replica, [node for node, there in self.peers.items() if not there.accepts_writes]
         )
@@ -119,9 +112,7 @@ class PeerHealthMonitor:
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
         """Proposes an empty entry if the leader has applied none of its waiting entries since the last check, or if
-        `anyway` is set. A full log has space reserved for such an entry, and writes the waiting ones along with it.
-
-        Returns whether an earlier such entry has failed to get them applied.
+        `anyway` is set. Returns whether an earlier such entry has failed to get them applied.
         """
         raft = replica.raft
         stands, tried = raft.applied == probe.applied, probe.blank_index > raft.applied

@@ -30,14 +30,10 @@ from raftcache.shard.rpc.messages import COALESCED_HEARTBEAT
 
 
 class Quiescer:
-    """Stops the ticks of idle Raft groups on this node, and exchanges one coalesced heartbeat per peer node for all of
-    them. It makes a replica active again when its leader or a follower goes missing. There is one per node.
-    """
+    """Quiesces and unquiesces the replicas on this node, and exchanges the coalesced heartbeats."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, needs_reconciling: Callable[[ShardId], bool]) -> None:
-        """Creates the component that stops the ticks of this node's idle Raft groups. `needs_reconciling(shard)`
-        returns whether a group's members differ from those in the cluster metadata; such a group stays active.
-        """
+        """`needs_reconciling` returns whether a group's members differ from the metadata. Such a group stays active."""
         settings = self._settings = env.settings
         self._clock, self._network, self._rpc = env.clock, env.network, env.rpc
         self._registry = registry
@@ -52,9 +48,8 @@ class Quiescer:
         """When the process was last seen running."""
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Wakes the quiesced (idle, unticked) replicas that need ticks again, quiesces leaders that have become idle,
-        and sends each peer node one heartbeat for all quiesced groups. If `log_hangs`, the disk is stuck and all
-        replicas wake. The engine calls it before it ticks the replicas.
+        """Wakes the replicas that need ticks again (all, if `log_hangs`), quiesces idle leaders, and sends the
+        coalesced heartbeats. The engine calls it before it ticks the replicas.
         """
         self._unquiesce_after_pause(now_ns)
         self._unquiesce_after_silence()
@@ -80,34 +75,28 @@ class Quiescer:
                 )
 
     def _is_idle(self, replica: Replica) -> bool:
-        """Returns whether the replica may stop getting ticks (be quiesced): it has no work, its group's membership is
-        settled, and its shard is not the one that stores the cluster metadata.
-        """
+        """Returns whether the replica has no work, its membership is settled, and its shard is not the catalog."""
         listed = self._registry.metadata.shards.get(replica.shard)
         if listed is None or listed.change is not None or self._needs_reconciling(replica.shard):
             return False
         return replica.shard != CATALOG_SHARD and replica.is_idle()
 
     def _idle_long_enough(self, replica: Replica) -> bool:
-        """Returns whether the replica has been idle for `quiesce_after_ticks`, after which it may stop getting ticks.
-        It is always False if that setting is 0.
-        """
+        """Returns whether the replica has been idle for `quiesce_after_ticks`. A setting of 0 means never."""
         return 0 < self._settings.raft.quiesce_after_ticks <= replica.idle_ticks
 
     # --- Unquiescing many replicas at once ----------------------------------------------------------------------------
 
     def _unquiesce_after_pause(self, now_ns: int) -> None:
-        """Resumes the ticks of all idle replicas if the process was paused for an election timeout, because leaders may
-        be deposed by now and heartbeats out of date.
+        """Unquiesces all replicas if the process was paused for an election timeout, because leaders may be deposed by
+        now and heartbeats out of date.
         """
         if now_ns - self._running_ns > self._timeout_ns:
             _unquiesce_all(self._registry.replicas)
         self._running_ns = now_ns
 
     def _unquiesce_after_silence(self) -> None:
-        """Counts a tick of silence for each peer node, and resumes the ticks of the idle leaders and followers whose
-        peer has been silent for too long, so that Raft's own timeouts take over.
-        """
+        """Counts a tick of silence for each peer node, and unquiesces the replicas whose peer is silent for too long."""
         for sent in self._sent.values():
             sent.silent_ticks += 1
             if sent.silent_ticks >= self._silent_ticks_max:
@@ -119,9 +108,7 @@ class Quiescer:
             heard.silent_ticks += 1
 
     def _unquiesce_after_metadata_change(self) -> None:
-        """Resumes the ticks of the idle leaders whose shards have changed in the cluster metadata since the last tick,
-        because they may have a membership change to carry out.
-        """
+        """Unquiesces the leaders whose shard's metadata has changed: they may have a membership change to carry out."""
         old, new = self._metadata, self._registry.metadata
         if new is not old:
             self._metadata = new
@@ -132,9 +119,7 @@ class Quiescer:
     # --- Leaders ------------------------------------------------------------------------------------------------------
 
     def _maybe_quiesce_leader(self, replica: Replica, now_ns: int) -> None:
-        """Stops the ticks and Raft heartbeats of an idle leader, and adds it to the heartbeat that all idle groups
-        share. It does so only if each follower either has all its entries or is on a node that is down.
-        """
+        """Quiesces an idle leader, if each follower either has all its entries or is on a node that is down."""
         raft, since_ns = replica.raft, now_ns - self._silent_ticks_max * self._settings.raft.tick_ns
         if not replica.is_clock_synced or not raft.may_quiesce(since_ns):
             return
@@ -154,18 +139,13 @@ class Quiescer:
         del self._registry.active[replica.replica_id]
 
     def _unquiesce_leader(self, replica: Replica, groups_by_follower: dict[ReplicaId, QuiescedLeaders]) -> None:
-        """Makes an idle leader active again: takes it out of the shared node-to-node heartbeats in
-        `groups_by_follower`, and resumes its ticks and its own Raft heartbeats.
-        """
+        """Takes a leader out of the coalesced heartbeats, and resumes its ticks and its own Raft heartbeats."""
         for peer, groups in groups_by_follower.items():
             groups.remove(peer)
         replica.raft.unquiesce_leader(self._clock.monotonic_ns())
         self._activate(replica)
 
     def _on_response(self, groups: QuiescedLeaders, response: bytes | RaftCacheError) -> None:
-        """Handles a node's response to the one heartbeat that was sent for all idle `groups`. It wakes the leaders
-        whose follower there is out of step, or was down and is back.
-        """
         if isinstance(response, bytes):
             for leader in groups.on_response(response):
                 leader.unquiesce()
@@ -173,9 +153,8 @@ class Quiescer:
     # --- Followers ----------------------------------------------------------------------------------------------------
 
     def on_heartbeat(self, from_node: NodeId, payload: bytes, respond: OnResponse[bytes]) -> None:
-        """Serves a coalesced heartbeat, which `from_node` sends instead of the heartbeats of all idle groups that it
-        leads. It counts as a Raft heartbeat for each follower that it names, and idle ones stop getting ticks. The
-        response lists the followers whose state differs from what it says.
+        """Serves `COALESCED_HEARTBEAT`. It counts as a Raft heartbeat for each follower that it names, and quiesces the
+        idle ones. The response lists the followers whose state differs.
 
         Raises: `struct.error` if the payload is malformed.
         """
@@ -210,9 +189,6 @@ class Quiescer:
         return raft.is_caught_up_at(term, index) and (replica.clock.has_leader_time or not machine.expiring)
 
     def _quiesce_follower(self, replica: Replica, groups: QuiescedFollowers) -> None:
-        """Stops the ticks of an idle follower. From now on, the heartbeat that its leader's node sends for all idle
-        `groups` shows that the leader is alive.
-        """
         groups.active.remove(replica.replica_id)
         groups.quiesced[replica.replica_id] = replica
         replica.staleness.quiesce(lambda: groups.heard_ns)
@@ -220,23 +196,18 @@ class Quiescer:
         del self._registry.active[replica.replica_id]
 
     def _unquiesce_follower(self, replica: Replica, groups: QuiescedFollowers) -> None:
-        """Resumes the ticks of an idle follower. Its election timer continues from the last heartbeat that its leader's
-        node sent for all idle `groups`, so that a dead leader is noticed as soon as usual.
-        """
+        """Resumes a follower's ticks. Its election timer continues from the last coalesced heartbeat."""
         del groups.quiesced[replica.replica_id]
         groups.active.add(replica.replica_id)
         replica.raft.note_leader_contact(groups.heard_ns, ticks_ago=groups.silent_ticks)
         self._activate(replica)
 
     def _activate(self, replica: Replica) -> None:
-        """Gives a replica that was quiesced (idle, and without ticks) its ticks again, and resumes tracking how far it
-        may be behind its leader.
-        """
+        """Resumes the ticks of a quiesced replica, and the tracking of its staleness."""
         replica.staleness.unquiesce(running_ns=self._running_ns, now_ns=self._clock.monotonic_ns())
         self._registry.active[replica.replica_id] = replica
 
 
 def _unquiesce_all(replicas: dict[ReplicaId, Replica]) -> None:
-    """Resumes the ticks of all of `replicas` that are quiesced, that is, were paused because their group was idle."""
     for replica in list(replicas.values()):
         replica.unquiesce()

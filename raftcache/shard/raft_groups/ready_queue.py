@@ -16,14 +16,10 @@ from raftcache.shard.replica.replica import Replica
 
 
 class ReadyQueue:
-    """The replicas on this node that have Raft work or requests to process. Adding one schedules a *turn*: a callback
-    of the event loop in which the node's engine processes them. There is one per node.
-    """
+    """The replicas on this node that have Raft work or requests to process."""
 
     def __init__(self, scheduler: Scheduler, turn: Callable[[], None]) -> None:
-        """Creates an empty queue of replicas with work to do. `turn` is the function that processes them; the queue
-        schedules it on the event loop, at most one call at a time.
-        """
+        """The queue schedules `turn` on the event loop, at most one call at a time."""
         self.now: dict[ReplicaId, Replica] = {}
         """The replicas to step as soon as possible."""
         self.after_sync: dict[ReplicaId, Replica] = {}
@@ -31,33 +27,25 @@ class ReadyQueue:
         next sync on every node.
         """
         self.next_turn: dict[ReplicaId, Replica] = {}
-        """Replicas that have more to apply or read than one turn of the engine allows. They continue after the event
-        loop has done I/O.
-        """
+        """The replicas that have more to apply or read than one turn allows."""
         self._scheduler = scheduler
         self._turn = turn
         self._turn_scheduled = False
 
     def add(self, replica: Replica) -> None:
-        """Queues a replica that has work to do, resumes its ticks if it was idle, and schedules the event-loop callback
-        that processes the queue.
-        """
+        """Unquiesces and queues a replica, and schedules a turn."""
         replica.unquiesce()
         self.now[replica.replica_id] = replica
         self.schedule_turn()
 
     def schedule_turn(self) -> None:
-        """Schedules the event-loop callback that processes the queued replicas and delivers replies (a *turn* of the
-        engine), unless one is scheduled already.
-        """
+        """Schedules a turn of the engine, unless one is scheduled already."""
         if not self._turn_scheduled:
             self._turn_scheduled = True
             self._scheduler.call_soon(self._turn)
 
     def on_turn_started(self) -> None:
-        """Notes that the scheduled event-loop callback that processes the queued replicas has started, so that
-        `schedule_turn` schedules another for work that arrives from now on.
-        """
+        """Notes that the scheduled turn has started, so that work that arrives from now on schedules another."""
         self._turn_scheduled = False
 
     def remove(self, replica_id: ReplicaId) -> None:

@@ -37,9 +37,7 @@ class ReplicaRegistry:
     """
 
     def __init__(self, entry: NodeMetadata, metadata: ClusterMetadata, env: Env) -> None:
-        """Creates a node's registry with no replicas yet, and with the slot owners and replica locations of `metadata`.
-        `entry` describes this node as the cluster metadata should list it.
-        """
+        """`entry` describes this node as the cluster metadata should list it."""
         self.node = entry.node
         self.node_entry = entry
         self.metadata = ClusterMetadata(metadata.cluster, 0)
@@ -82,9 +80,7 @@ class ReplicaRegistry:
         self.set_metadata(metadata)
 
     def set_metadata(self, metadata: ClusterMetadata) -> None:
-        """Switches to newer cluster metadata, and updates the tables of slot owners, replica locations and leader
-        hints.
-        """
+        """Switches to newer cluster metadata, and updates the slot owners, replica locations and leader hints."""
         old, self.metadata = self.metadata, metadata
         self.restoring = metadata.restoring
         changed = changed_keys(old.shards, metadata.shards)
@@ -112,9 +108,7 @@ class ReplicaRegistry:
             self._update_owners()
 
     def _update_owners(self) -> None:
-        """Rebuilds the tables of which shard owns which slots, forgets the leaders of shards that are gone, and tells
-        the subscribers if an owner has changed.
-        """
+        """Rebuilds the slot owners, drops the hints of removed shards, and tells the subscribers of any change."""
         shards, owners = self.metadata.shards, self.metadata.owners()
         self._closed = {parent: split for parent, split in self._closed.items() if parent in owners}
         for parent, split in self._closed.items():
@@ -136,9 +130,7 @@ class ReplicaRegistry:
         return 0 < shard < self.metadata.next_shard and shard not in self.metadata.shards
 
     def is_needed(self, shard: ShardId) -> bool:
-        """Returns whether the cluster needs the shard to serve clients. The result is False for a new shard to which a
-        split is still copying records, and for a shard that a split has closed.
-        """
+        """Returns whether the cluster needs the shard to serve clients: not a filling child, nor a closed parent."""
         listed = self.metadata.shards.get(shard)
         return listed is None or shard == CATALOG_SHARD or shard in self.owners
 
@@ -163,9 +155,7 @@ class ReplicaRegistry:
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     def add(self, replica: Replica) -> None:
-        """Registers a replica that now runs on this node. It replaces an older object with the same id, and becomes the
-        local replica of its shard.
-        """
+        """Registers a replica that now runs on this node. It replaces an older object with the same id."""
         self.replicas[replica.replica_id] = self.active[replica.replica_id] = replica
         self._by_shard[replica.shard] = replica
         self._round_robin_shares.clear()
@@ -208,7 +198,7 @@ class ReplicaRegistry:
 
     def to_visit(self, *, ticks_ago: int = 0) -> list[Replica]:
         """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
-        the quiesced ones (those of idle groups, which get no ticks). `ticks_ago` selects the 25th of an earlier tick.
+        the quiesced ones. `ticks_ago` selects the 25th of an earlier tick.
         """
         due = self.round_robin(self._timers.now - ticks_ago, VISIT_QUIESCED_EVERY_TICKS)
         return [*self.active.values(), *[replica for replica in due if replica.is_quiesced]]
@@ -319,9 +309,7 @@ class ReplicaRegistry:
     # --- Leaders ------------------------------------------------------------------------------------------------------
 
     def remote_leader(self, shard: ShardId) -> NodeId | None:
-        """Returns the other node that is known to lead the shard, or None if the leader is unknown or is on this
-        node.
-        """
+        """Returns the other node that is known to lead the shard, or None if the leader is unknown or local."""
         replica = self._by_shard.get(shard)
         if replica is not None and not replica.stopped and replica.raft.leader != NO_REPLICA:
             node = self._replica_nodes.get(replica.raft.leader)
@@ -336,9 +324,7 @@ class ReplicaRegistry:
         return self.remote_leader(shard)
 
     def not_leader_error(self, shard: ShardId) -> NotLeader:
-        """Returns a `NotLeader` error for the shard. If the leader is known, the error's metadata names its node and
-        client address.
-        """
+        """Returns a `NotLeader` error, whose metadata names the leader's node and client address if they are known."""
         metadata = {"shard": str(shard)}
         leader = self.remote_leader(shard)
         if leader is None:
@@ -357,9 +343,7 @@ class ReplicaRegistry:
         self._find_leader(shard, on_found)
 
     def _find_leader(self, shard: ShardId, on_found: Callable[[ShardId], None]) -> None:
-        """Asks a node with a voter of the shard who leads it, unless such a request is in flight. If it names a leader,
-        that becomes the hint and `on_found(shard)` is called.
-        """
+        """Asks a node with a voter of the shard for a leader hint, unless such a request is in flight."""
         nearest = self.pick_voter_node(shard)
         if nearest is None or shard in self._finding_leader:
             return

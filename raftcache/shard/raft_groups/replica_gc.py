@@ -24,40 +24,28 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.messages import GROUP_MEMBERS, GroupMembers
 
 POLL_EVERY_TICKS = 10
-"""Ticks between two polls of the groups of unlisted replicas. The first poll is made at once, and settles most
-cases.
-"""
+"""Ticks between two polls of the groups of unlisted replicas. The first is made at once, and settles most cases."""
 
 
 class ReplicaGc:
-    """Asks the Raft groups of local replicas that the cluster metadata no longer lists whether they have removed them,
-    so that their files may be deleted. `ReplicaLifecycle` owns it.
-    """
+    """Asks the Raft groups of unlisted local replicas whether they have removed them. `ReplicaLifecycle` owns it."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
-        """Creates the component that confirms that a replica has left its Raft group before its files are deleted.
-        `on_left` is called when a group has confirmed a removal; `collectable` then returns that replica.
-        """
+        """`on_left` is called when a group has confirmed a removal; `collectable` then returns that replica."""
         self._rpc = env.rpc
         self._registry = registry
         self._on_left = on_left
         self._timers = env.timers
         self.unconfirmed: dict[ReplicaId, ShardId] = {}
-        """The local replicas that the cluster metadata does not list and whose removal no leader has confirmed yet,
-        each with its shard.
-        """
+        """The unlisted local replicas whose removal no leader has confirmed yet, each with its shard."""
         self._left: set[ReplicaId] = set()
 
     def start_timers(self) -> None:
-        """Starts to ask Raft groups, once a second, whether they have removed the local replicas that the cluster
-        metadata no longer lists. Nothing is sent while there are none.
-        """
+        """Starts to poll the groups of the unconfirmed replicas, if there are any, once a second."""
         self._timers.every(POLL_EVERY_TICKS, self._poll_groups)
 
     def collectable(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
-        """Returns those of the `unlisted` replicas (which the cluster metadata has dropped) that are confirmed to have
-        left their Raft groups, so that their files may be deleted. It starts to poll the groups of the others.
-        """
+        """Returns the `unlisted` replicas that have left their groups, and starts to poll the groups of the others."""
         self._left |= {replica for replica, shard in unlisted.items() if self._registry.is_gone(shard)}
         gone = sorted(unlisted.keys() & self._left)
         staying = {replica: shard for replica, shard in unlisted.items() if replica not in self._left}
@@ -72,9 +60,7 @@ class ReplicaGc:
         self._left.discard(replica_id)
 
     def _poll_groups(self) -> None:
-        """Asks other nodes for the current members of each Raft group from which the cluster metadata has dropped a
-        local replica, to learn whether that replica has really left and may be deleted.
-        """
+        """Asks the other nodes of each unconfirmed replica's group for its current members."""
         metadata = self._registry.metadata
         shards = sorted(set(self.unconfirmed.values()) & metadata.shards.keys())
         nodes = {placed.node for shard in shards for placed in metadata.shards[shard].replicas}
@@ -82,9 +68,7 @@ class ReplicaGc:
             self._rpc.call(node, GROUP_MEMBERS, shards, self._on_response)
 
     def _on_response(self, response: list[GroupMembers] | RaftCacheError) -> None:
-        """Handles the group members that another node has reported for the shards that it leads. Local replicas that
-        have left those groups are marked for deletion, and `on_left` is called. Errors are ignored.
-        """
+        """Records which local replicas have left the reported groups, and calls `on_left` if any has."""
         if isinstance(response, RaftCacheError):
             return
         left = {
@@ -98,9 +82,7 @@ class ReplicaGc:
             self._on_left()
 
     def _has_left(self, replica_id: ReplicaId, group: GroupMembers) -> bool:
-        """Returns whether the group's leader has committed a configuration without the replica, and has committed at least
-        as much as that replica knows of.
-        """
+        """Returns whether the leader has committed a configuration without the replica, and is not behind it."""
         replica = self._registry.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0
         return group.commit >= max(known, group.configuration_index) and replica_id not in group.members

@@ -23,9 +23,7 @@ from raftcache.storage.state.store import StateLost
 
 
 def is_disk_starved(env: Env) -> bool:
-    """Returns whether the disk is too full to flush a memtable safely: less than an eighth of
-    `storage.disk_free_bytes_min` is free.
-    """
+    """Returns whether the disk is too full to flush a memtable safely."""
     return env.disk_free() < env.settings.storage.disk_free_bytes_min // 8
 
 
@@ -35,17 +33,13 @@ def usable_bytes(env: Env) -> int:
 
 
 class SpaceGuard:
-    """Watches this node's free disk space and memory, and says whether writes and deletes must be refused. There is one
-    per node, used only on the event loop.
-    """
+    """Says whether this node must refuse writes and deletes. There is one per node, used only on the event loop."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter) -> None:
         self.write_refusal = ""
         """Why this node refuses writes (its disk or memory is full), or "" while it accepts them."""
         self.disk_low = self.memory_low = ""
-        """The message that says that the disk (`disk_low`) or the memory (`memory_low`) is full, or "" while it is
-        not.
-        """
+        """The messages that say that the disk or the memory is full. Each is "" while it is not."""
         self.refuses_deletes = False
         """Whether this node refuses even deletes, because the log has used up the space that it reserves for them."""
         self._env = env
@@ -66,18 +60,14 @@ class SpaceGuard:
         return 0 if self.write_refusal else usable_bytes(self._env)
 
     def tick(self) -> None:
-        """Checks the memory, and the disk too if it has just become full: a fast client fills its reserve in a
-        second.
-        """
+        """Checks the memory, and the disk if it has just become full: a fast client fills its reserve in a second."""
         if not self.disk_low and self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min:
             self.check_disk()
         else:
             self.check_memory()
 
     def check_disk(self) -> None:
-        """Measures the free disk space, and starts or stops refusing writes. It checks the memory too. The engine calls
-        it once a second.
-        """
+        """Measures the free disk space and memory, and starts or stops refusing writes. It is called once a second."""
         env, log = self._env, self._log
         free, floor = env.disk_free(), env.settings.storage.disk_free_bytes_min
         self._disk_starved = f"{free} bytes are free" if is_disk_starved(env) else ""
@@ -98,9 +88,7 @@ class SpaceGuard:
         self.check_memory()
 
     def _can_reuse_pages(self, free: int) -> bool:
-        """Returns whether writes may go on although only `free` bytes of the disk are free, which is less than
-        `storage.disk_free_bytes_min`, because the databases have enough free pages for them.
-        """
+        """Returns whether the databases have enough free pages for writes to go on with only `free` bytes of disk."""
         floor, reusable = self._env.settings.storage.disk_free_bytes_min, 0
         for replica in self._replicas.values():
             with suppress(StateLost):  # The replica meets the same error at its next step.

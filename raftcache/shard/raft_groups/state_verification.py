@@ -26,9 +26,7 @@ class VerificationQueue:
     """The replicas of this node that wait for their checkpoint to be verified before they may use their state."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_verdict: Callable[[Replica], None]) -> None:
-        """Creates an empty queue. `on_verdict` is called with each replica whose checkpoint was found intact or
-        damaged.
-        """
+        """`on_verdict` is called with each replica whose checkpoint was found intact or damaged."""
         self._env = env
         self._registry = registry
         self._on_verdict = on_verdict
@@ -57,7 +55,7 @@ class VerificationQueue:
         self._failed.clear()
 
     def _start_next(self) -> None:
-        """Starts the verifications that have waited longest, as far as the server allows."""
+        """Starts the verifications that have waited longest, up to the limit on concurrent ones."""
         while self._free_slots and self._waiting:
             replica = self._waiting.popleft()
             if self._is_waiting(replica):
