@@ -45,43 +45,31 @@ class VersionedDocument(Protocol):
 
 
 class DocumentStore:
-    """Builds the key-value operations that read and write one versioned document, such as the cluster metadata, in the
-    catalog (the shard for the cluster's own data). It is stored there as a full base version plus one patch for each
-    change.
-    """
+    """Builds the operations that read and write one versioned document in the catalog."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._base_key = key + b".base"
 
     def read_head(self) -> Get:
-        """Returns the `Get` of the stored document's main key. That key's version is the document's current version
-        number (its epoch).
-        """
+        """Returns the `Get` of the main key, whose version is the document's epoch."""
         return Get(self._key, namespace=SYSTEM_NAMESPACE)
 
     def read_base(self) -> Get:
-        """Returns the `Get` of the stored document's base: the full copy to which the later patches apply. Its value is
-        that copy's version number, followed by the whole document.
-        """
+        """Returns the `Get` of the base, whose value is an epoch followed by the whole document of that epoch."""
         return Get(self._base_key, namespace=SYSTEM_NAMESPACE)
 
     def read_patches(self, *, after: int, until: int) -> Scan:
-        """Returns the `Scan` that reads the stored patches that bring the document from version `after` to version
-        `until`.
-        """
+        """Returns the `Scan` of the patches that lead from the epoch `after` to the epoch `until`."""
         return Scan(self._patch_key(after + 1), self._patch_key(until + 1), namespace=SYSTEM_NAMESPACE)
 
     def epoch_of(self, patch_key: bytes) -> int:
-        """Returns the document version (epoch) to which the patch stored under `patch_key` leads."""
+        """Returns the epoch to which the patch stored under `patch_key` leads."""
         return int(patch_key.rpartition(b"/")[2])
 
     def write_patch(self, patch: bytes, outcome: VersionedDocument, *, has_base: bool) -> Transaction:
-        """Returns the compare-and-swap transaction that stores `patch`, which leads to the document `outcome`. It
-        succeeds only if the stored document still has the version before.
-
-        It also writes a full copy of the document, as the base for later patches, if there is none yet (`has_base` is
-        False) or a new one is due.
+        """Returns the compare-and-swap transaction that stores `patch`, which leads to the document `outcome`. It also
+        writes a new base if there is none yet, or one is due.
         """
         epoch = outcome.epoch
         values = {self._key: b"", self._patch_key(epoch): patch}
@@ -93,9 +81,8 @@ class DocumentStore:
         return Transaction((self._epoch_equals(epoch - 1),), tuple(writes), namespace=SYSTEM_NAMESPACE)
 
     def _epoch_equals(self, epoch: int) -> Condition:
-        """Returns the transaction condition that the stored document has the version number `epoch`."""
         return Condition(self._key, ConditionKind.VERSION, Comparison.EQUAL, number=epoch)
 
     def _patch_key(self, epoch: int) -> bytes:
-        """Returns the key of the patch that leads to the document version `epoch`. The keys sort by version."""
+        """Returns the key of the patch that leads to `epoch`. The keys sort by epoch."""
         return self._key + f"/{epoch:020}".encode()

@@ -19,16 +19,12 @@ METADATA_DOCUMENT = DocumentKind(METADATA_KEY, pull=PULL_METADATA, push=PUSH_MET
 
 
 class MetadataCache:
-    """This node's cached copy of the cluster metadata. It puts each newer version into effect and saves it to disk. It
-    implements `DocumentCache`.
-    """
+    """The `DocumentCache` of the cluster metadata. It puts each newer version into effect and saves it to disk."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, save: Callable[[ClusterMetadata], bool]
     ) -> None:
-        """Creates the cache around the cluster metadata that `registry` holds. `save` writes a new version to disk, and
-        returns False if the disk is full.
-        """
+        """`save` writes a new version to disk, and returns False if the disk is full."""
         self._observer = env.observer
         self._registry = registry
         self._lifecycle = lifecycle
@@ -44,13 +40,10 @@ class MetadataCache:
 
     @property
     def newest(self) -> ClusterMetadata:
-        """The newest cluster metadata that this node has seen."""
         return self._registry.metadata
 
     def adopt(self, document: ClusterMetadata) -> None:
-        """Puts newer cluster metadata into effect: updates routes and addresses, saves it, and schedules the creation
-        and removal of replicas. Older metadata, and that of another cluster, is ignored.
-        """
+        """Puts newer cluster metadata into effect. Older metadata, and that of another cluster, is ignored."""
         registry = self._registry
         if document.epoch <= registry.metadata.epoch:
             return
@@ -72,23 +65,16 @@ class MetadataCache:
             subscriber()
 
     def decode(self, data: bytes, epoch: int) -> ClusterMetadata:
-        """Decodes the whole cluster metadata of the given epoch."""
         return ClusterMetadata.decode(data, epoch)
 
     def patch_between(self, old: ClusterMetadata, new: ClusterMetadata) -> bytes:
-        """Encodes the difference between two versions of the cluster metadata, so that a node that has `old` can
-        compute `new`.
-        """
         return directory_patch.patch_between(old, new)
 
     def patched(self, old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
-        """Returns the cluster metadata of `epoch` that results from applying `patch` to `old`."""
         return directory_patch.apply_patch(old, patch, epoch)
 
     def maybe_confirm(self, document: ReplicatedDocument[ClusterMetadata]) -> None:
-        """Begins a linearizable read of the catalog through `document`, if this node has lost its saved cluster
-        metadata and the catalog has not yet confirmed the copy that replaces it. It is called at every tick.
-        """
+        """Begins a linearizable read of the catalog if the cached metadata is `in_doubt`. It is called at every tick."""
         if self.in_doubt and self.newest.epoch and not self._is_confirming:
             self._is_confirming = True
             document.update(lambda metadata: metadata, self._on_confirming_read)

@@ -77,9 +77,7 @@ class Reconciler:
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
         """For each shard led here, the update of the cluster metadata that the last pass found to be due."""
         self._seen: dict[ShardId, tuple[ShardMetadata, int]] = {}
-        """For each shard with a step to take, its entry in the metadata and the time at which this node first saw that
-        entry.
-        """
+        """For each shard with a step to take, its entry in the metadata and when this node first saw that entry."""
         self._updating_metadata = False
         self._confirming = False
         """Whether a read of the metadata from the catalog is in flight."""
@@ -88,24 +86,18 @@ class Reconciler:
         self._correcting = False
 
     def start_timers(self) -> None:
-        """Starts the periodic work that makes the Raft groups led here match the cluster metadata, and that keeps this
-        node's address, name and labels in that metadata current.
-        """
+        """Starts to reconcile the groups led here, and this node's own entry in the metadata, periodically."""
         self._timers.every(STEP_EVERY_TICKS, self._begin_step)
         self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
 
     def _begin_step(self) -> None:
-        """Checks whether a shard led here seems to need a step of a membership change. If so, it reads the cluster
-        metadata linearizably, because the cached copy may be old, and the step is taken when that read returns.
-        """
+        """Asks the catalog to confirm the metadata, if a shard led here seems to need a step."""
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
             self._metadata.update(lambda metadata: metadata, self._on_confirmed)
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Handles the linearizable read of the cluster metadata that precedes each step of a membership change. If the
-        result is still this node's newest version, it takes the due steps in the shards led here.
-        """
+        """Takes the due steps, if the metadata that the catalog has confirmed is still this node's newest."""
         self._confirming = False
         if isinstance(outcome, RaftCacheError):
             self._confirm_failure = f"the catalog to respond ({outcome.message})"
@@ -117,9 +109,8 @@ class Reconciler:
             self._write_metadata_updates()
 
     def _reconcile_shards(self, *, act: bool) -> bool:
-        """Works out, for each shard led here, the next step that brings its Raft group closer to the cluster metadata,
-        and notes for operators what it waits for. With `act`, it takes the steps. Without, it only returns whether any
-        is due.
+        """Works out the next step of each shard led here, and notes for operators what it waits for. With `act`, it
+        takes the steps. Without, it only returns whether any is due.
         """
         due = False
         shards = self._registry.metadata.shards
@@ -154,9 +145,7 @@ class Reconciler:
         return due
 
     def _next_step(self, replica: Replica, shard: ShardMetadata) -> ChangeStep | None:
-        """Returns the next step that brings the replica's Raft group closer to the shard's metadata, or None if there
-        is nothing to do.
-        """
+        """Returns the next step that brings the group closer to the shard's metadata, or None if there is none."""
         change, raft, own = shard.change, replica.raft, replica.replica_id
         if waits_for := membership.pending_configuration(raft):
             return WaitStep(waits_for) if change is not None else None
@@ -186,9 +175,7 @@ class Reconciler:
                 assert_never(change)
 
     def _execute(self, replica: Replica, step: ChangeStep) -> str:
-        """Takes one step of a shard's membership change: proposes a configuration, transfers the leadership, queues an
-        update of the cluster metadata, or just waits. Returns what the shard waits for now, in words for operators.
-        """
+        """Takes `step`, and returns what the shard waits for now, in words for operators."""
         match step:
             case WaitStep():
                 if step.replica != NO_REPLICA:
@@ -208,9 +195,7 @@ class Reconciler:
         return step.waits_for
 
     def _write_metadata_updates(self) -> None:
-        """Records the progress of the membership changes of all shards led here in the cluster metadata, in one
-        compare-and-swap. Separate writes would conflict with each other.
-        """
+        """Writes the updates of all shards in one compare-and-swap. Separate writes would conflict with each other."""
         if self._updating_metadata or not self._metadata_updates:
             return
         records = self._metadata_updates

@@ -52,14 +52,12 @@ OnRead = Callable[[RaftCacheError | None], None]
 
 
 def pack_document(document: VersionedDocument) -> bytes:
-    """Returns a document's version number (its epoch) followed by its encoding, for sending it to another node."""
+    """Returns a document's epoch followed by its encoding, for sending it to another node."""
     return EPOCH.pack(document.epoch) + document.encode()
 
 
 def unpack_document(payload: bytes) -> tuple[bytes, int]:
-    """Splits the result of `pack_document` into the document's encoding and its epoch. Raises: `struct.error` if it is
-    too short.
-    """
+    """Returns the encoding and the epoch from a result of `pack_document`. Raises: `struct.error` if it is too short."""
     return payload[EPOCH.size :], EPOCH.unpack_from(payload)[0]
 
 
@@ -67,15 +65,11 @@ D = TypeVar("D", bound=VersionedDocument)
 
 
 class DocumentCache(Protocol[D]):
-    """This node's cached copy of a document that all nodes share, such as the cluster metadata, with the functions that
-    decode and patch that type of document.
-    """
+    """This node's cache of a replicated document, with the functions that decode and patch that type of document."""
 
     @property
     def newest(self) -> D:
-        """The newest version of the shared document that this node has seen. Until one is stored in the cluster, it is
-        an empty document with the version number (epoch) 0.
-        """
+        """The newest version that this node has seen. Until one is stored, it is an empty document of epoch 0."""
         ...
 
     def adopt(self, document: D) -> None:
@@ -93,17 +87,13 @@ class DocumentCache(Protocol[D]):
         ...
 
     def patched(self, old: D, patch: bytes, epoch: int) -> D:
-        """Returns the document of `epoch` that results from applying `patch` to `old`. Raises: the same errors as
-        `decode`.
-        """
+        """Returns the document of `epoch` that `patch` makes of `old`. Raises: the same errors as `decode`."""
         ...
 
 
 @dataclass(slots=True, frozen=True)
 class DocumentKind:
-    """Identifies one document that all nodes cache, such as the cluster metadata: its key in the catalog (the shard
-    that stores it), and the RPCs that spread it between nodes.
-    """
+    """Identifies one replicated document: its key in the catalog, and the RPCs that spread it."""
 
     key: bytes
     """The document's main key, in the catalog's system namespace."""
@@ -114,10 +104,7 @@ class DocumentKind:
 
 
 class ReplicatedDocument(Generic[D]):
-    """One node's access to a document that every node caches, such as the cluster metadata. The catalog (shard 0)
-    stores the authoritative version. This class updates that by compare-and-swap, and keeps the cache current by pushes
-    and pulls between nodes.
-    """
+    """One node's access to a replicated document. It updates the catalog's version, and keeps the cache current."""
 
     def __init__(
         self,
@@ -207,8 +194,7 @@ class ReplicatedDocument(Generic[D]):
         self._refresh(self._submit, on_read, epoch_min=self._cache.newest.epoch)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
-        """Stores the difference between the document versions `current` and `changed` by compare-and-swap, which
-        succeeds only if the stored version is still `current`. `done` gets the new document, an error, or None if
+        """Replaces `current` with `changed` by compare-and-swap. `done` gets the new document, an error, or None if
         another change came first.
         """
         epoch, patch = current.epoch + 1, self._cache.patch_between(current, changed)
@@ -237,9 +223,7 @@ class ReplicatedDocument(Generic[D]):
         self._submit(operation, on_result)
 
     def _submit(self, operation: Operation, on_result: Callable[[object], None]) -> None:
-        """Sends a read or write to the catalog (the shard that stores the document), and calls `on_result` with its
-        result or error.
-        """
+        """Sends `operation` to the catalog, and calls `on_result` with its result or error."""
         deadline_ns = self._env.clock.monotonic_ns() + UPDATE_TIMEOUT_NS
         request = Request(None, operation, Slot(-1), deadline_ns, shard=CATALOG_SHARD)
         self._submit_to([request], CallbackSink(lambda reply: on_result(reply.result)))
@@ -247,10 +231,9 @@ class ReplicatedDocument(Generic[D]):
     # --- Reading it ---------------------------------------------------------------------------------------------------
 
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
-        """Brings this node's cached copy of the document up to the version that the catalog (the shard that stores it)
-        has, using `read`. It then calls `done` with None or an error.
+        """Brings the cache up to the catalog's epoch, and then calls `done` with None or an error.
 
-        It fails if the catalog's version is below `epoch_min`. A copy that is ahead of a later linearizable read did
+        It fails if the catalog's epoch is below `epoch_min`. A document that is ahead of a later linearizable read did
         not come from this catalog, and must not count as confirmed.
         """
 
@@ -270,9 +253,8 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_head(), on_head)
 
     def _catch_up(self, read: ReadCatalog, epoch: int, done: OnRead, *, from_base: bool) -> None:
-        """Reads the document's stored patches with `read`, page by page, and applies them until the cached copy has the
-        version `epoch`. If they do not reach back to the copy, it first reads the full version on which they build
-        (`from_base`). `done` gets None or an error.
+        """Reads and applies the stored patches, page by page, until the cache has `epoch`. If they do not reach back to
+        the cached epoch, it first reads the base (`from_base`).
         """
         known = self._cache.newest.epoch
         if known >= epoch:
@@ -292,11 +274,7 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_base() if from_base else self._store.read_patches(after=known, until=epoch), on_result)
 
     def _apply_read_result(self, result: object) -> None:
-        """Updates the cached copy of the document with what a read of its stored keys has returned: a page of patches,
-        or a full version.
-
-        Raises: `RaftCacheError` if the read failed.
-        """
+        """Applies a page of patches, or the base, to the cache. Raises: `RaftCacheError` if their read failed."""
         if isinstance(result, ScanResult):
             if result.entries:
                 last_epoch = self._store.epoch_of(result.entries[-1].key)
@@ -312,9 +290,7 @@ class ReplicatedDocument(Generic[D]):
             self._cache.adopt(self._cache.decode(data, epoch))
 
     def _apply_patches(self, patches: list[bytes], last_epoch: int) -> None:
-        """Brings the cached copy of the document to the version `last_epoch`, by applying those of the consecutive
-        `patches` that it lacks. It does nothing if they do not reach back to the copy's version.
-        """
+        """Brings the cache to `last_epoch` with the consecutive `patches`, if they reach back to the cached epoch."""
         document = self._cache.newest
         behind = last_epoch - document.epoch
         if 0 < behind <= len(patches):
@@ -332,9 +308,7 @@ class ReplicatedDocument(Generic[D]):
     # --- Spreading it -------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Spreads new versions of the document between nodes. The leader of the shard that stores it pushes each change
-        to all nodes; every other node pulls from a random node now and then, in case it has missed a push.
-        """
+        """Pushes new changes if this node leads the catalog, and otherwise pulls when that is due."""
         catalog, self._whole = self._registry.local(CATALOG_SHARD), None
         if catalog is not None and catalog.is_leader:
             if self._pushed_epoch < self._cache.newest.epoch:
@@ -343,9 +317,7 @@ class ReplicatedDocument(Generic[D]):
             self._pull()
 
     def on_applied(self, catalog: Replica) -> None:
-        """Refreshes the cached copy of the document from `catalog`, this node's own replica of the shard that stores
-        it, which has just applied entries.
-        """
+        """Refreshes the cache from this node's replica of the catalog, which has just applied entries."""
         machine = catalog.machine
         assert machine is not None, "only called after an apply"
 
@@ -370,9 +342,7 @@ class ReplicatedDocument(Generic[D]):
         return self._whole
 
     def _patches_since(self, epoch: int) -> list[bytes]:
-        """Returns the patches that lead from the older version `epoch` to the cached one. The list is empty if they are
-        no longer kept, or too large for one message.
-        """
+        """Returns the patches after `epoch`, or none if they are no longer kept, or too large for one message."""
         behind = self._recent_epoch - epoch
         if self._recent_epoch != self._cache.newest.epoch or behind > len(self._recent_patches):
             return []
@@ -397,9 +367,7 @@ class ReplicatedDocument(Generic[D]):
         return epoch if not changes.whole and epoch < changes.epoch else None
 
     def _push(self) -> None:
-        """Sends the document's changes since the last push to all other nodes, so that they update their cached
-        copies.
-        """
+        """Sends the changes since the last push to all other nodes."""
         epoch = self._cache.newest.epoch
         # A new leader does not know what the last one pushed. Nodes that lack more than the recent patches say so.
         # Only those get the whole document: sending it to hundreds of nodes would stall this one.
@@ -411,16 +379,12 @@ class ReplicatedDocument(Generic[D]):
                 self._env.rpc.call(node, self._kind.push, changes, partial(self._on_push_response, node))
 
     def _on_push_response(self, node: NodeId, epoch: int | RaftCacheError | None) -> None:
-        """Handles a node's response to pushed changes of the document. If it was too far behind to apply them, it has
-        named its version (`epoch`), and is sent everything since.
-        """
+        """Sends everything since `epoch` to a node that was too far behind to apply a push."""
         if isinstance(epoch, int) and (changes := self.changes_since(epoch)) is not None:
             self._env.rpc.call(node, self._kind.push, changes, ignore_response)
 
     def _pull(self) -> None:
-        """Asks a random other node for the document's changes after the cached version, in case this node has missed a
-        push.
-        """
+        """Pulls from a random other node, a connected one if possible."""
         others = [node for node in self._registry.nodes() if node != self._registry.node]
         if others:
             connected = [node for node in others if self._env.network.connected(node)]
@@ -432,7 +396,6 @@ class ReplicatedDocument(Generic[D]):
         self._env.rpc.call(node, self._kind.pull, self._cache.newest.epoch, self._on_pulled)
 
     def _on_pulled(self, changes: DocumentChanges | RaftCacheError | None) -> None:
-        """Applies the changes that another node has sent on request to the cached copy of the document."""
         self._pull_failed = isinstance(changes, RaftCacheError)
         if isinstance(changes, DocumentChanges):
             self.apply_changes(changes)
@@ -445,9 +408,7 @@ class ReplicatedDocument(Generic[D]):
 
 
 def _as_error(result: object) -> RaftCacheError:
-    """Returns the error for a read of a stored document that did not give the expected result: `result` itself if it is
-    an error, and otherwise `Unavailable`.
-    """
+    """Returns the unexpected `result` of a read if it is an error, and otherwise `Unavailable`."""
     return (
         result
         if isinstance(result, RaftCacheError)
