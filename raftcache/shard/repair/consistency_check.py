@@ -67,9 +67,7 @@ class ConsistencyCheck:
         self._timers = env.timers
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
-        """For each shard led here whose replicas differ without a majority for any state, the replicas that
-        responded.
-        """
+        """For each shard led here whose replicas differ without a majority, the replicas that responded."""
         self._all_agreed_at: dict[ShardId, Index] = {}
         """For each shard led here, the last log index at which all members had the same state."""
         self._matched_majority_at: dict[ReplicaId, Index] = {}
@@ -109,9 +107,8 @@ class ConsistencyCheck:
                 self.undecided.pop(replica.shard, None)
 
     def _begin_round(self, replica: Replica) -> None:
-        """Starts a leader's check that all replicas have the same state. It requests every member's counts and hashes
-        at the last index of its log, and compares them when all requests have ended. No member can be past that index
-        before the request arrives.
+        """Requests every member's summary at the leader's last index, and compares them when all requests have ended.
+        No member can be past that index before the request arrives.
         """
         shard, index = replica.shard, replica.raft.last_index
         members = members_of(replica.raft.configuration)
@@ -140,9 +137,7 @@ class ConsistencyCheck:
         return self._registry.node if member == leader.replica_id else self._registry.node_of(member)
 
     def _compare(self, replica: Replica, index: Index, states: dict[ReplicaId, StateSummary]) -> None:
-        """Compares the members' state summaries at `index`, emits the result as an event, and notifies the replicas
-        that differ.
-        """
+        """Compares the summaries at `index`, emits the result as an event, and notifies the replicas that differ."""
         configuration = replica.raft.configuration
         right = state_of_majority(states, configuration.voters)
         if right is not None:
@@ -182,10 +177,7 @@ class ConsistencyCheck:
     def on_summary_request(
         self, from_node: NodeId, request: StateSummaryRequest, respond: OnResponse[StateSummary | None]
     ) -> None:
-        """Responds with the counts and hashes of a replica's state once it has applied the given index, so that its
-        leader can check that all replicas agree. The response is None if the replica has no state to offer. It serves
-        `STATE_SUMMARY`.
-        """
+        """Serves `STATE_SUMMARY` once the replica has applied the index. The response is None if it has no such state."""
         replica = self._registry.replicas.get(request.replica)
         if replica is None or replica.shard != request.shard or replica.machine is None or replica.stopped:
             respond(None)
@@ -205,9 +197,7 @@ class ConsistencyCheck:
             respond(self._summarize(replica.machine))
 
     def _summarize(self, machine: StateMachine) -> StateSummary:
-        """Returns the counts and hashes of a state machine, by which replicas are compared. It also saves the hash of
-        each slot, to locate the difference if there turns out to be one.
-        """
+        """Returns the summary of a state. It also saves the hash of each slot, to locate a difference later."""
         self.slot_diff.save_hashes(machine)
         tables = machine.table_hashes()
         return StateSummary(
@@ -261,8 +251,6 @@ class ConsistencyCheck:
 
 
 def state_of_majority(states: dict[ReplicaId, _State], voters: tuple[ReplicaId, ...]) -> _State | None:
-    """Returns the state that more than half of *all* voters have, counting those that did not respond, or None if there
-    is no such state.
-    """
+    """Returns the state that more than half of *all* voters have, counting the silent ones too, or else None."""
     counts = Counter(states[voter] for voter in voters if voter in states)
     return next((state for state, count in counts.items() if 2 * count > len(voters)), None)

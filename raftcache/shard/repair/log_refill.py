@@ -80,10 +80,7 @@ class _Refill:
 
 
 class LogRefill:
-    """Fetches the log entries that this node's replicas have lost to disk damage from the other replicas, even if the
-    shard has no leader. It does the same for a replica that needs the entries of a peer without a state in order to be
-    elected, and serves such requests from other nodes.
-    """
+    """Fetches the log entries that this node's replicas lack, and serves such requests from other nodes."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, lifecycle: ReplicaLifecycle
@@ -98,10 +95,7 @@ class LogRefill:
         self._timers = env.timers
 
     def tick(self) -> None:
-        """Takes the next step in fetching the log entries that replicas here have lost to disk damage. It also saves a
-        replica's vote floor (the log position that it had reached before the damage, and must regain) when that has
-        changed, and offers the logs of replicas that have neither a state nor a leader.
-        """
+        """Advances the refills, saves changed vote floors, and offers the logs of replicas without state or leader."""
         offer_due = self._timers.is_due(OFFER_EVERY_TICKS)
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
@@ -145,9 +139,7 @@ class LogRefill:
     # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def _step(self, refill: _Refill) -> bool:
-        """Takes one step in restoring a replica's damaged log: asks the peers which entries they hold if that is due,
-        and fetches the next missing ones. Returns False when nothing is left to do.
-        """
+        """Queries the peers if that is due, and fetches the next entries. Returns False when nothing is left to do."""
         replica, raft, observer = refill.replica, refill.replica.raft, self._env.observer
         if raft.log_incomplete and not refill.log_incomplete:
             observer.event("log_incomplete", shard=replica.shard, last_index=raft.last_index)
@@ -165,9 +157,7 @@ class LogRefill:
         return True
 
     def _query(self, refill: _Refill, peer: ReplicaId) -> None:
-        """Asks `peer` which runs of log entries it holds, to find out where entries that were lost to disk damage can
-        be fetched.
-        """
+        """Asks `peer` which spans it holds."""
         replica, raft, node = refill.replica, refill.replica.raft, self._registry.node_of(peer)
         if node is None:
             refill.offers.pop(peer, None)
@@ -178,9 +168,7 @@ class LogRefill:
         self._env.rpc.call(node, LOG_SPANS, request, partial(self._on_spans, refill, peer))
 
     def _on_spans(self, refill: _Refill, peer: ReplicaId, response: LogSpans | RaftCacheError) -> None:
-        """Records which runs of log entries `peer` holds, for the repair of a damaged log. If it is the leader, the end
-        of its log may lower the position that the damaged log must regain (its vote floor).
-        """
+        """Records which spans `peer` holds. If it is the leader, the end of its log may lower the vote floor."""
         refill.queried.discard(peer)
         refill.offers.pop(peer, None)
         if isinstance(response, RaftCacheError):
@@ -190,9 +178,7 @@ class LogRefill:
             refill.replica.raft.lower_vote_floor(response.leader_log_end)
 
     def _next_fetch(self, refill: _Refill) -> RepairFetch | None:
-        """Returns which run of entries a replica with a damaged log should fetch next, and from which replica, or None
-        if no known run continues its log.
-        """
+        """Returns which span to fetch next, and from which replica, or None if no known span continues the log."""
         raft = refill.replica.raft
         term = raft.log.term(raft.commit)
         assert term is not None, f"the committed entry {raft.commit} is not in the log"
@@ -202,9 +188,7 @@ class LogRefill:
         return next_fetch((term, raft.commit), own, offers, floor)
 
     def _fetch(self, refill: _Refill) -> None:
-        """Gets the next entries that a damaged log lacks, if some replica is known to hold them. They are requested
-        from a peer, or read from the intact pieces behind the damage in the local log.
-        """
+        """Gets the next missing entries, if any are known to exist, from a peer or from the replica's own remnants."""
         replica, fetch = refill.replica, self._next_fetch(refill)
         if fetch is None:
             return
@@ -220,9 +204,7 @@ class LogRefill:
     def _on_entries(
         self, refill: _Refill, fetch: RepairFetch, page: list[tuple[Term, EntryKind, bytes]] | RaftCacheError
     ) -> None:
-        """Appends a page of entries that a peer has sent to the damaged log that lacked them. If it sent none, the peer
-        is not asked for entries again until it reports anew what it holds.
-        """
+        """Appends a peer's page of entries. If it sent none, it is not asked again until it reports its spans anew."""
         refill.fetching = False
         if isinstance(page, RaftCacheError) or not page:
             refill.offers.pop(fetch.holder, None)
@@ -232,9 +214,7 @@ class LogRefill:
         self._append_fetched(refill.replica, fetch, entries)
 
     def _append_fetched(self, replica: Replica, fetch: RepairFetch, entries: list[LogEntry]) -> None:
-        """Passes entries that were fetched to repair a damaged log to the replica's Raft core, which appends them if
-        they continue its log.
-        """
+        """Passes fetched entries to the replica's Raft core, which appends them if they continue its log."""
         if entries and self._registry.is_running(replica):
             try:
                 replica.raft.repair_log(fetch.span.previous_term, entries, fetch.target)
@@ -255,9 +235,7 @@ class LogRefill:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def _offer_log(self, replica: Replica) -> None:
-        """Tells the peers of a replica without a state where its log ends, so that one of them can catch up
-        and lead.
-        """
+        """Tells the peers of a replica without a state where its log ends, so that one of them can catch up and lead."""
         log_end = replica.raft.log.last_term, replica.raft.last_index
         for peer in self._peers(replica):
             if (node := self._registry.node_of(peer)) is not None:
@@ -281,8 +259,7 @@ class LogRefill:
         refill.helps_until_tick = self._timers.now + HELP_TICKS
 
     def on_spans_request(self, request: LogSpansRequest) -> LogSpans:
-        """Tells a replica that is repairing a damaged log which runs of entries a replica here holds after the sender's
-        commit index. It serves the RPC `LOG_SPANS`.
+        """Serves `LOG_SPANS`: returns the spans that a replica here holds after the sender's commit index.
 
         A leader also learns where the sender's log ends. A follower fetches entries from its peers too for a while,
         because the repair may need its log.
@@ -300,16 +277,12 @@ class LogRefill:
         return response
 
     def on_entries_request(self, request: LogEntriesRequest) -> list[tuple[Term, EntryKind, bytes]]:
-        """Returns the term, kind and data of a page of the requested log entries, for a replica that is repairing a
-        damaged log. The list is empty if they are gone. It serves the RPC `LOG_ENTRIES`.
-        """
+        """Serves `LOG_ENTRIES`: returns a page of the requested entries, or none if they are gone."""
         entries = self._read(self._log_pieces(request.shard, request.to), TermSpan(*request.span))
         return [(entry.term, entry.kind, entry.data) for entry in entries]
 
     def _log_pieces(self, shard: ShardId, replica_id: ReplicaId) -> list[ReplicaLog]:
-        """Returns all parts of a replica's log from which entries can be read: the log itself, and the intact pieces
-        behind the gaps that disk damage has left. The list is empty if this node has no such replica.
-        """
+        """Returns a replica's log and its remnants, or an empty list if this node has no such replica."""
         if replica_id not in self._wal.replicas() or self._wal.shard(replica_id) != shard:
             return []
         return [self._wal.log(replica_id), *self._wal.remnants(replica_id)]
@@ -317,24 +290,18 @@ class LogRefill:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _read(self, pieces: list[ReplicaLog], span: TermSpan) -> list[LogEntry]:
-        """Reads one page of entries, from the start of `span`, out of whichever of the log `pieces` holds them. The
-        list is empty if none does.
-        """
+        """Reads the first page of `span` from whichever of `pieces` holds it. The list is empty if none does."""
         return read_span(pieces, span, self._env.settings.raft.committed_bytes_max_per_ready)
 
     def _refill_of(self, replica: Replica) -> _Refill:
-        """Returns the state of the replica's attempt to fetch lost log entries, and starts a new attempt if it has
-        none.
-        """
+        """Returns the replica's refill, and starts one if it has none."""
         refill = self._refills.get(replica.replica_id)
         if refill is None or refill.replica is not replica:
             refill = self._refills[replica.replica_id] = _Refill(replica)
         return refill
 
     def _save_floor(self, replica: Replica) -> None:
-        """Writes the replica's current vote floor (the log position that it must regain after disk damage, or None) to
-        the write-ahead log, so that it survives a restart.
-        """
+        """Writes the replica's vote floor to the write-ahead log, so that it survives a restart."""
         if self._registry.is_running(replica):
             self._wal.set_floor(replica.replica_id, replica.raft.vote_floor)
 
@@ -346,7 +313,5 @@ def _stateless_ahead(refill: _Refill) -> dict[ReplicaId, LogEnd]:
 
 
 def _fields_of(span: TermSpan) -> SpanFields:
-    """Returns a run of log entries as the tuple that RPCs carry: its term, first index, last index, and the term of the
-    entry before.
-    """
+    """Returns `span` as the tuple that RPCs carry."""
     return span.term, span.first, span.last, span.previous_term

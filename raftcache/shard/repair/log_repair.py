@@ -21,9 +21,7 @@ from raftcache.storage.wal.wal import ReplicaWrite
 
 
 class LogRepair:
-    """Repairs damaged segments of this node's write-ahead log: it copies the entries that are still needed to new
-    segments, and arranges for unreadable entries to be replaced.
-    """
+    """Vacates the damaged segments of this node's log, and arranges for unreadable entries to be replaced."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter, lifecycle: ReplicaLifecycle) -> None:
         self.problem = ""
@@ -40,8 +38,8 @@ class LogRepair:
         self._report_damage()
 
     def on_segment_checked(self, check: SegmentCheck) -> bool:
-        """Starts the repair of a segment file of the write-ahead log if `check`, a finished background verification of
-        it, has found damage. Returns False if there is no damage, or if the segment was to be deleted anyway.
+        """Starts to repair a segment if the finished `check` has found damage. Returns False if there is none, or if
+        the segment was to be deleted anyway.
         """
         known = len(self._wal.damage)
         if check.damage is not None:
@@ -49,9 +47,7 @@ class LogRepair:
         return len(self._wal.damage) > known
 
     def tick(self) -> None:
-        """Reports newly found damage in the write-ahead log, and takes the next step in copying the needed entries out
-        of the damaged segment files, so that these can be deleted.
-        """
+        """Reports newly found damage, and takes the next step in vacating the damaged segments."""
         wal = self._wal
         wal.mark_unreadable_damaged()
         self._report_damage()
@@ -66,9 +62,7 @@ class LogRepair:
             self._observer.event("log_repaired")
 
     def _drop_unreadable_entry(self, replica: Replica) -> None:
-        """Gets rid of a log entry that disk damage has made unreadable. If the entry is not applied yet, the replica is
-        reopened with its log cut there, and fetches it again. If a stored snapshot covers it, the log is compacted.
-        """
+        """Rebuilds the replica if its unreadable entry is unapplied, or compacts the log if a checkpoint covers it."""
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
             self._lifecycle.rebuild(replica, str(replica.log.damage()))
@@ -76,17 +70,13 @@ class LogRepair:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=newest.index))
 
     def _report_damage(self) -> None:
-        """Emits a `log_damaged` event for each newly found damage in the write-ahead log, and keeps the last one for
-        `raftcache status`.
-        """
+        """Emits `log_damaged` for each new finding, and keeps the last one as `problem`."""
         for damage in self._wal.damage:
             self.problem = f"its log is being repaired: {damage}"
             self._observer.event("log_damaged", file=damage.path, reason=str(damage))
         self._wal.damage.clear()
 
     def _report_repaired_hard_state(self, paths: list[str]) -> None:
-        """Emits a `log_damaged` event for each of `paths`: the files with terms and votes that were found damaged and
-        have been written again.
-        """
+        """Emits `log_damaged` for each file of the hard state that was damaged and has been rewritten."""
         for path in paths:
             self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")

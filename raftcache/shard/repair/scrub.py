@@ -69,9 +69,7 @@ VERIFIER_BYTES: Final = 32 << 20
 core at the default rate. A state below 1 MiB needs no process, and is charged in proportion to its size.
 """
 PLANNED_PERCENT: Final = 75
-"""A pass is planned to take this share of `scrub_pass_ms`, in percent. The rest is for waiting and for data
-that grows.
-"""
+"""The percentage of `scrub_pass_ms` that a pass is planned to take. The rest is for waiting and for data that grows."""
 PLAN_EVERY_TICKS: Final = 100
 """The ticks (10 s) between two adjustments of the rate to the amount of data."""
 PASS_BYTES_MIN: Final = 64 << 20
@@ -82,15 +80,11 @@ NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
 """For how long `raftcache status` mentions damage that the scrub has found."""
 
 ScheduleStep = Callable[[Callable[[], None]], None]
-"""A function that schedules the scrub's next step: it calls its argument on the event loop when the pass may
-continue.
-"""
+"""A function that schedules the scrub's next step: it calls its argument on the event loop when the pass may go on."""
 
 
 class Scrubber:
-    """Rereads and verifies all files and live records of this node in endless, rate-limited passes, and starts the
-    repair of any damage.
-    """
+    """Runs the scrub in endless, rate-limited passes, and starts the repair of any damage."""
 
     def __init__(
         self,
@@ -121,9 +115,7 @@ class Scrubber:
         self._credit_bytes = -PASS_BYTES_MIN
         """The bytes that the rate limit still allows. The scrub pauses while this is not positive."""
         self._read_bytes = self._counted_bytes = 0
-        """The bytes that the current pass has read, and (`_counted_bytes`) that it has counted against the rate
-        limit.
-        """
+        """The bytes that the current pass has read, and those that it has counted against the rate limit."""
         self._piece_bytes = 0
         """The number of bytes that the last read in the thread returned."""
         self._outcome: RaftCacheError | None = None
@@ -133,9 +125,7 @@ class Scrubber:
         self._steps = self._passes()
 
     def tick(self) -> None:
-        """Grants the scrub (the background rereading of all stored data) this tick's bytes of its rate limit, and
-        continues it if it was waiting for them.
-        """
+        """Grants this tick's credit, and continues the scrub if it was waiting for that."""
         if self._env.timers.is_due(PLAN_EVERY_TICKS):
             self._adjust_rate()
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
@@ -144,13 +134,11 @@ class Scrubber:
             self._continue()
 
     def close(self) -> None:
-        """Stops the background verification of stored data after its current step."""
+        """Stops the scrub after its current step."""
         self._closed = True
 
     def notices(self) -> list[str]:
-        """Returns a warning for `raftcache status` if the scrub has found damage within the last day; otherwise an
-        empty list.
-        """
+        """Returns a warning for `raftcache status` if the scrub has found damage within the last day."""
         if not self._findings or self._clock.monotonic_ns() - self._found_ns > NOTICE_NS:
             return []
         return [
@@ -158,19 +146,14 @@ class Scrubber:
         ]
 
     def _continue(self) -> None:
-        """Runs the next step of the background verification of stored data, and schedules the one after. It pauses
-        until the next tick if the rate limit is used up, and stops after `close`.
-        """
+        """Runs the next step and schedules the one after, unless the credit is used up or the scrub is closed."""
         self._running = self._credit_bytes > 0 and self._credit_ns > 0 and not self._closed
         if self._running:
             pause = next(self._steps)
             pause(self._continue)
 
     def _passes(self) -> Iterator[ScheduleStep]:
-        """Verifies all data of this node again and again: its small files, log segments, checkpoints and records.
-        After each step it yields the function that schedules the next one, and after each pass it emits
-        `scrub_finished`.
-        """
+        """Runs one pass after another, and emits `scrub_finished` after each."""
         while True:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
             self._read_bytes = self._counted_bytes = 0
@@ -193,9 +176,7 @@ class Scrubber:
     # --- What is read -------------------------------------------------------------------------------------------------
 
     def _check_small_files(self) -> Iterator[ScheduleStep]:
-        """Verifies the files with terms and votes, and the node's other small files such as its identity. Damaged ones
-        are rewritten from memory and reported. It yields the function that schedules each next step.
-        """
+        """Verifies the hard state and the other small files. Damaged ones are rewritten from memory and reported."""
         repaired: list[str] = []
         suspects: list[str] = []
         yield partial(
@@ -212,9 +193,7 @@ class Scrubber:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 
     def _check_database(self, replica: Replica) -> Iterator[ScheduleStep]:
-        """Checks what the replica would need after a power cut: its manifest, its file on the disk, and the pages of
-        its checkpoint. It reports damage, starts the repair, and yields the function that schedules each next step.
-        """
+        """Checks and repairs what the replica would need after a power cut: its manifest, file and checkpoint."""
         machine, state = replica.machine, replica.state
         if not self._still_uses(replica, machine):
             return
@@ -242,9 +221,7 @@ class Scrubber:
             self._observer.event("state_verification_failed", shard=replica.shard, error=self._outcome.message)
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
-        """Rereads and verifies one segment file of the write-ahead log, piece by piece, and starts its repair if it is
-        damaged. It yields the function that schedules each next step.
-        """
+        """Verifies one segment of the log, piece by piece, and starts its repair if it is damaged."""
         while not check.done:
             before = check.batches
             yield self._read_piece(check)
@@ -253,9 +230,7 @@ class Scrubber:
             self._count_finding()
 
     def _check_live_records(self, replica: Replica) -> Iterator[ScheduleStep]:
-        """Verifies all records of the replica's state machine, a few at a time. Damage is reported, and makes the
-        replica rebuild its state. It yields the function that schedules each next step.
-        """
+        """Verifies the replica's live records, a few at a time. Damage makes it rebuild its state."""
         machine = replica.machine
         if machine is None:
             return
@@ -278,9 +253,7 @@ class Scrubber:
                 self._report(path, self._outcome.message)
 
     def _wait_for(self, begin: Callable[[OnDone], None]) -> Iterator[ScheduleStep]:
-        """Starts background work by calling `begin`, and pauses the pass until it has ended. `_outcome` is its
-        result.
-        """
+        """Calls `begin`, and pauses the pass until that background work has ended. Its result is in `_outcome`."""
 
         def step(then: Callable[[], None]) -> None:
             def done(error: RaftCacheError | None) -> None:
@@ -292,9 +265,7 @@ class Scrubber:
         yield step
 
     def _check_some_records(self, audit: LiveStateCheck) -> None:
-        """Verifies the next records of a state machine for about `STEP_NS` on the event loop, and counts that work
-        against the scrub's rate limit.
-        """
+        """Verifies the next live records for about `STEP_NS`, and charges that to the rate limit."""
         now_ns = self._clock.monotonic_ns
         began_ns = now_ns()
         records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
@@ -302,9 +273,7 @@ class Scrubber:
         self._credit_ns -= now_ns() - began_ns
 
     def _read_piece(self, check: SegmentCheck | FileCheck) -> ScheduleStep:
-        """Returns a function that reads and verifies the next `PIECE_BYTES` of the file under `check` in a thread, and
-        then calls its argument on the event loop.
-        """
+        """Returns the step that verifies the next `PIECE_BYTES` of a file in a thread."""
 
         def work() -> None:
             self._piece_bytes = check.step(PIECE_BYTES)
@@ -312,18 +281,14 @@ class Scrubber:
         return partial(self._scheduler.run_blocking, work)
 
     def _still_uses(self, replica: Replica, machine: StateMachine | None) -> bool:
-        """Returns whether `replica` still runs on this node, with `machine` as its state machine and an open
-        database.
-        """
+        """Returns whether `replica` still runs here, with `machine` as its state machine and an open database."""
         running = self._registry.is_running(replica)
         return running and machine is not None and replica.machine is machine and replica.state.is_open
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------
 
     def _adjust_rate(self) -> None:
-        """Sets the rate to the configured one, or to what a pass over all present data needs in order to end
-        in time.
-        """
+        """Sets the rate to the configured one, or higher if a pass would otherwise end late."""
         settings = self._env.settings
         if not settings.storage.scrub_bytes_per_second:
             return
@@ -342,7 +307,7 @@ class Scrubber:
         self._charge(max(size, max(1, records) * RECORD_BYTES_MIN))
 
     def _charge(self, counted_bytes: int) -> None:
-        """Counts `counted_bytes` against the rate limit of the background verification of stored data."""
+        """Counts `counted_bytes` against the rate limit."""
         self._counted_bytes += counted_bytes
         self._credit_bytes -= counted_bytes
 
@@ -376,7 +341,5 @@ def _pass_bytes(replica: Replica) -> int:
 
 
 def _collect(find: Callable[[], list[str]], found: list[str]) -> None:
-    """Calls `find` and appends the paths that it returns to `found`. That gets a result out of work that runs in a
-    thread.
-    """
+    """Appends the result of `find` to `found`, which gets it out of a thread."""
     found.extend(find())

@@ -20,9 +20,7 @@ SLOTS_NAMED_MAX: Final = 64
 
 
 class SlotDiff:
-    """Compares per-slot hashes between the replicas of a shard after a consistency check has failed, and reports the
-    differing slots as an event.
-    """
+    """Compares the per-slot hashes of a shard's replicas after a consistency check has failed."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         self._env = env
@@ -38,10 +36,7 @@ class SlotDiff:
         self._saved_hashes = {shard: each for shard, each in self._saved_hashes.items() if self._registry.local(shard)}
 
     def saved_hashes(self, request: SlotHashesRequest) -> list[int] | None:
-        """Returns the hash of each slot's keys as the local replica saved it at the requested consistency check, so
-        that the leader can see where replicas differ. Returns None if that check is not the last one. It serves the RPC
-        `SLOT_HASHES`.
-        """
+        """Serves `SLOT_HASHES`: returns each slot's hash at the requested check, or None if that is not the last."""
         saved = self._saved_hashes.get(request.shard)
         if saved is None or saved[0] != request.index:
             return None
