@@ -14,9 +14,8 @@ from raftcache.statemachine.operations import Failure, PutMany, PutManyResult, R
 
 
 def match_results(results: Sequence[Result], requests: Sequence[Request], shard: ShardId) -> list[Result | Unavailable]:
-    """Matches the results of a log entry to its requests, and returns one result per request, in order.
-
-    If only a part of the entry is applied, the list covers only the requests that have their results.
+    """Returns one result per request, in order. If only a part of the entry is applied, the list covers only the
+    requests that have their results.
     """
     reader = _ResultReader(results, shard)
     found: list[Result | Unavailable] = []
@@ -42,15 +41,11 @@ class _ResultReader:
         self._shard = shard
         self._position = 0
         self._split_results: Iterator[Result] = iter(())
-        """The remaining results, one per put, of the `PutManyResult` that is being split. There are `_split_left` of
-        them.
-        """
+        """The `_split_left` remaining results, one per put, of the `PutManyResult` that is being split."""
         self._split_left = 0
 
     def is_done(self) -> bool:
-        """Returns whether all results of the log entry have been handed out, including each single one of merged
-        puts.
-        """
+        """Returns whether all results have been handed out, including each single one of merged puts."""
         return self._position == len(self._results) and not self._split_left
 
     def next_unsplit(self) -> Result:

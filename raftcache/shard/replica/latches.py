@@ -20,42 +20,32 @@ from raftcache.statemachine.operations import PutMany, Renew
 
 
 class Latches(WriteGate):
-    """The latches in force at one leader. A latch holds back other writes to a slot until a transaction has committed
-    there.
-    """
+    """The latches in force at one leader. Each holds back other writes to a slot until a transaction has committed."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.by_slot: dict[Slot, Latch] = {}
 
     def on_proposed(self, slot: Slot, latch: Latch) -> None:
-        """Acquires `latch` (a transaction's short lock that holds back other writes to a hash slot) when the first
-        write that carries it is proposed, and releases it when the second is.
-        """
+        """Acquires `latch` when the first write that carries it is proposed, and releases it when the second is."""
         if self.by_slot.pop(slot, None) is not latch:
             self.by_slot[slot] = latch
 
     def may_overtake(self, request: Request) -> bool:
-        """Returns whether the write may go ahead of those that wait while a transaction has locked (latched) their hash
-        slot. That is true for that transaction's own write, and for a renewal of sliding TTLs, which the transaction's
-        read may need.
+        """Returns whether the write may go ahead of those that a latch blocks. That is true for the holder's own write,
+        and for a renewal of sliding TTLs, which the holder's read may need.
         """
         if request.latch is not None:
             return self.by_slot.get(request.slot) is request.latch
         return type(request.operation) is Renew
 
     def is_in_force(self) -> bool:
-        """Drops the latches (transactions' short locks on hash slots) whose deadline has passed, and returns whether
-        any are left to hold back writes.
-        """
+        """Drops the latches whose deadline has passed, and returns whether any are left."""
         now_ns = self._clock.monotonic_ns()
         self.by_slot = {slot: latch for slot, latch in self.by_slot.items() if latch.deadline_ns > now_ns}
         return bool(self.by_slot)
 
     def blocks(self, request: Request) -> bool:
-        """Returns whether the write must wait because another transaction has locked (latched) its hash slot until it
-        has committed.
-        """
         operation = request.operation
         if isinstance(operation, PutMany):
             if is_pinned(operation.namespace):

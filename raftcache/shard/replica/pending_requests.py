@@ -53,9 +53,7 @@ class PendingRequests:
     """
 
     def __init__(self, env: Env, schedule_turn: Callable[[], None]) -> None:
-        """Creates an empty table of the requests that wait for a reply on this node. `schedule_turn` must make the
-        node's engine run again soon, so that queued replies are delivered and retries are made.
-        """
+        """`schedule_turn` must make the engine run again soon, to deliver queued replies and make retries."""
         self._clock = env.clock
         self._observer = env.observer
         self._schedule_turn = schedule_turn
@@ -73,7 +71,6 @@ class PendingRequests:
         """Whether the node is shutting down. New requests are then refused, and none is retried."""
 
     def __len__(self) -> int:
-        """Returns the number of requests on this node that wait for a reply."""
         return len(self._sinks)
 
     def add(self, request: Request, sink: ReplySink) -> None:
@@ -96,9 +93,7 @@ class PendingRequests:
         index: Index = NO_INDEX,
         age_ms: int = 0,
     ) -> None:
-        """Queues the reply to `request` for the next `flush`. It does nothing if the request has had a reply
-        already.
-        """
+        """Queues the reply to `request` for the next `flush`, unless it has had one already."""
         sink = self._sinks.pop(request, None)
         if sink is None:
             return

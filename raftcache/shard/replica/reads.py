@@ -54,9 +54,7 @@ up lags by the few entries that its leader has in flight.
 
 
 class PendingReads:
-    """The reads that wait at one replica: for a read index, for that index to be applied, or for their turn to be
-    served.
-    """
+    """The reads that wait at one replica: for a read index, for that index to be applied, or to be served."""
 
     def __init__(
         self,
@@ -68,9 +66,7 @@ class PendingReads:
         shard_clock: ShardClock,
         committed_at_start: Index,
     ) -> None:
-        """Creates the empty read queues of one replica.
-
-        `committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
+        """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
         index if none is known. Until the replica has applied it or caught up with a leader, it serves no stale scans.
         """
         self.needs_reroute = False
@@ -80,9 +76,7 @@ class PendingReads:
         self._rounds_max = env.settings.read_rounds_in_flight_max
         self._backoff_ns = env.settings.raft.election_timeout_ns
         self._backoff_until_ns = 0
-        """Until this time the replica accepts no linearizable reads as a follower, because some have waited
-        too long.
-        """
+        """Until this time a follower accepts no linearizable reads, because some have waited too long."""
         self._clock = env.clock
         self._observer = env.observer
         self._activity = env.activity
@@ -108,9 +102,7 @@ class PendingReads:
         self._context_at_tick = self._next_context
         """The value of `_next_context` at the last tick. Rounds with a lower number began before that tick."""
         self._timed_round: tuple[int, int] = (STALENESS_CONTEXT, 0)
-        """The context number and start time of the round whose latency is being measured. Only one is timed at a
-        time.
-        """
+        """The context number and start time of the one round whose latency is being measured."""
 
     def __bool__(self) -> bool:
         """Returns whether any read waits at this replica."""
@@ -119,9 +111,7 @@ class PendingReads:
     # --- Getting the read index ---------------------------------------------------------------------------------------
 
     def accepts_as_follower(self, now_ns: int) -> bool:
-        """Returns whether the replica is a follower that can expect to serve a linearizable read soon: it knows its
-        leader, its log and state are intact, it is not behind, and no read has recently waited too long here.
-        """
+        """Returns whether the replica is a follower that can expect to serve a linearizable read soon."""
         raft = self._raft
         return (
             raft.role is RaftRole.FOLLOWER
@@ -137,9 +127,7 @@ class PendingReads:
         return max(raft.commit, raft.leader_commit) - raft.applied > FOLLOWER_LAG_ENTRIES_MAX
 
     def enqueue(self, request: Request) -> None:
-        """Queues a linearizable read. The next `start_round` requests one read index for it and all other queued
-        reads.
-        """
+        """Queues a linearizable read for the next round."""
         self._queue.append(request)
 
     def enqueue_stale(self, request: Request) -> None:
@@ -177,9 +165,7 @@ class PendingReads:
             self._rounds[context], self._queue = self._queue, []
 
     def on_rounds_dropped(self, contexts: list[int]) -> None:
-        """Refuses the linearizable reads whose ReadIndex requests Raft has dropped, as after a change of leader.
-        `contexts` are the ids of those requests. The router may retry the reads at the next leader.
-        """
+        """Refuses the reads of rounds that Raft has dropped, as after a change of leader. The router may retry them."""
         for context in contexts:
             if context == STALENESS_CONTEXT:
                 self._staleness.on_read_index_dropped()
@@ -188,9 +174,7 @@ class PendingReads:
                 self._pending.refuse(request, lost, self._shard)
 
     def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
-        """Records the read indexes that Raft has confirmed. The reads of those rounds now wait until their index is
-        applied, unless this replica is a follower that turns out to be behind.
-        """
+        """Lets the reads of confirmed rounds wait for their read index. A follower that is behind redirects them."""
         for read_state in read_states:
             if read_state.context == STALENESS_CONTEXT:
                 self._staleness.on_read_index(read_state.index)
@@ -231,9 +215,7 @@ class PendingReads:
             self._readable.extend(reads)
 
     def resume(self, reads: list[Request]) -> None:
-        """Makes reads ready to be served again that had to wait for a log entry, to renew a sliding TTL or to make an
-        expiry final. That entry is now applied.
-        """
+        """Makes deferred reads ready to be served again, now that their log entry is applied."""
         self._readable.extend(reads)
 
     def can_serve(self) -> bool:
@@ -263,8 +245,7 @@ class PendingReads:
                 self._pending.refuse(request, response_full_error(), self._shard)
 
     def _read(self, request: Request, machine: StateMachine, now_ns: int) -> int:
-        """Does one read, and then replies to it, defers it or redirects it to the leader. Returns the size of its
-        result in bytes.
+        """Does one read, and replies to it, defers it or redirects it. Returns the size of its result in bytes.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -301,9 +282,7 @@ class PendingReads:
             counts.by_follower += 1
 
     def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
-        """Checks whether the read needs a log entry first, to renew a sliding TTL or to make an expiry final. If so, it
-        returns True. A leader then defers a linearizable read; any other read is redirected to the leader.
-        """
+        """Returns whether the read needs a log entry first. If so, it is deferred, or redirected to the leader."""
         operation, renewal = request.operation, None
         # Only the leader's time tells the remaining TTL: a follower's clock lags by the time that its last entry took
         # to arrive.
@@ -343,9 +322,7 @@ class PendingReads:
         return isinstance(result, GetResult) and result.entry is None
 
     def _refuse_unknown(self, request: Request) -> None:
-        """Refuses a stale read whose result may miss acknowledged writes. If a leader is known, the router retries the
-        read there.
-        """
+        """Refuses a stale read that may miss acknowledged writes. If a leader is known, the router retries it there."""
         unknown = Unavailable(
             f"this node has heard from no leader of shard {self._shard} since it started, "
             "so it cannot tell whether it is missing keys",

@@ -53,9 +53,7 @@ entries are.
 
 
 class Replica:
-    """This node's member of one shard's Raft group: the Raft core, the log, the state machine, and the queues of reads
-    and writes. It does no I/O by itself; the engine steps it.
-    """
+    """This node's member of one shard's Raft group. It does no I/O by itself; the engine steps it."""
 
     def __init__(
         self,
@@ -84,9 +82,7 @@ class Replica:
         self.rebuilding = False
         """Whether the replica has stopped only until its state is rebuilt, and not because of a bug."""
         self.rebuilds_from_peers = False
-        """Whether the pending rebuild of the state machine discards the checkpoint too, and gets a snapshot from the
-        leader.
-        """
+        """Whether the pending rebuild discards the checkpoint too, and gets a snapshot from the leader."""
 
         self.space = ReplicaSpace()
         self.election = ElectionHistory()
@@ -130,9 +126,7 @@ class Replica:
         self._reported_log_regressions = 0
 
     def inherit_counters(self, earlier: "Replica") -> None:
-        """Copies the metrics' counters from the `Replica` object that this one replaces after a rebuild, so that they
-        never go down while the process runs.
-        """
+        """Takes over the counters of the object that this one replaces in a rebuild, so that metrics never go down."""
         self.election = ElectionHistory(
             leader_changes=earlier.election.leader_changes, campaigns=earlier.election.campaigns
         )
@@ -167,22 +161,18 @@ class Replica:
 
     @property
     def is_open(self) -> bool:
-        """Whether the shard serves its slots, according to this replica's state machine. It is False without a state
-        machine, while a split copies records into the shard, and after a split has closed the shard. The leader must
-        not change keys on its own while it is False.
+        """Whether the replica has a state machine, and that is neither filling nor closed. The leader must not change
+        keys on its own while it is False.
         """
         return self.machine is not None and self.machine.is_open
 
     @property
     def is_clock_synced(self) -> bool:
-        """Whether this replica is the leader and, in this term, has agreed with the voters on the time by which the
-        shard's keys expire. It proposes no writes before that.
-        """
+        """Whether this replica leads and has set the shard time in this term. It proposes no writes before that."""
         return self.is_leader and self.clock.synced_term == self.raft.term
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Advances the Raft core's timers by one tick, and updates how far this replica may be behind its leader.
-        `log_hangs` says that this node's disk is stuck: the replica then does not campaign, and fails its proposed
+        """Advances the replica's timers by one tick. While `log_hangs`, it does not campaign, and fails its proposed
         writes unless it still leads.
         """
         self.raft.log.write_stalled = log_hangs
@@ -219,27 +209,18 @@ class Replica:
 
     @property
     def is_quiesced(self) -> bool:
-        """Whether the replica is quiesced: its group is idle, so it gets no ticks and sends no heartbeats of its
-        own.
-        """
         return self._on_unquiesce is not None
 
     def count_idle_tick(self) -> None:
-        """Counts one more tick in which the replica had nothing to do. After enough of them in a row it is quiesced,
-        that is, gets no more ticks.
-        """
+        """Counts one more tick in which the replica had nothing to do."""
         self.idle_ticks += 1
 
     def quiesce(self, on_unquiesce: Callable[[], None]) -> None:
-        """Marks the replica as quiesced: its group is idle, so it gets no ticks and sends no heartbeats of its own. The
-        next `unquiesce` calls `on_unquiesce`, which must resume its ticks.
-        """
+        """Marks the replica as quiesced. The next `unquiesce` calls `on_unquiesce`, which must resume its ticks."""
         self._on_unquiesce = on_unquiesce
 
     def unquiesce(self) -> None:
-        """Resumes the ticks of a replica that was quiesced (paused because its group was idle), and restarts the count
-        of idle ticks after which it is paused again.
-        """
+        """Makes the replica active if it is quiesced, and restarts its count of idle ticks."""
         self.idle_ticks = 0
         on_unquiesce = self._on_unquiesce
         if on_unquiesce is not None:
@@ -247,9 +228,7 @@ class Replica:
             on_unquiesce()
 
     def is_idle(self) -> bool:
-        """Returns whether the replica could do without ticks (be quiesced): it has no waiting request, and no
-        background work that needs every tick.
-        """
+        """Returns whether the replica could quiesce: no request waits, and no background work needs every tick."""
         machine = self.machine
         if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
             return False
@@ -268,9 +247,7 @@ class Replica:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def serves_follower_reads(self, now_ns: int) -> bool:
-        """Returns whether this replica is a running follower of an open shard, and can expect to serve a linearizable read
-        soon. If not, such reads belong to the leader.
-        """
+        """Returns whether this is a running follower of an open shard that can serve a linearizable read soon."""
         return self.is_open and not self.stopped and self.reads.accepts_as_follower(now_ns)
 
     def enqueue(self, requests: list[Request]) -> None:
@@ -300,8 +277,7 @@ class Replica:
         self.writes.propose(self.machine, now_ns)
 
     def serve_reads(self, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Serves the reads that are ready. It stops when `budget`, which all replicas share in this event-loop
-        iteration, is spent, or when this replica has read `share_bytes`.
+        """Serves the reads that are ready, until the turn's `budget` is spent or this replica has read `share_bytes`.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -357,9 +333,7 @@ class Replica:
     # --- Applying committed entries -----------------------------------------------------------------------------------
 
     def on_ready(self, ready: Ready, now_ns: int) -> None:
-        """Queues the committed entries of `ready` for `apply`, and passes its confirmed and dropped read indexes to the
-        waiting reads.
-        """
+        """Queues the committed entries of `ready` for `apply`, and passes its read indexes to the waiting reads."""
         if ready.committed:
             self.writes.on_committed(ready.committed[-1].index, now_ns)
             self.unapplied.extend(ready.committed)
@@ -389,9 +363,7 @@ class Replica:
             self._on_applied()
 
     def _apply_step(self, machine: StateMachine, budget: WorkBudget) -> None:
-        """Applies the oldest committed entry that is not applied yet, or the next part of it if it is costly, and
-        replies to the writes that this completes. The work is charged to `budget`.
-        """
+        """Applies the next entry, or a part of it if it is costly, and replies to the writes that this completes."""
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         results: list[Result] = []
         spans = self.traces.start_apply(entry) if self.traces is not None else None
@@ -430,9 +402,7 @@ class Replica:
                 self.traces.finish(entry.index)
 
     def _count_removals(self, machine: StateMachine, entry: LogEntry) -> None:
-        """Adds the keys that applying `entry` has evicted or expired to the node's counters, if this replica has
-        proposed the entry. All replicas apply it, and only one may count it.
-        """
+        """Counts the keys that `entry` has evicted or expired. All replicas apply it, so only its proposer counts."""
         table = machine.table
         if entry.term == self.clock.synced_term:
             for namespace, count in table.evicted.items():
@@ -443,9 +413,7 @@ class Replica:
         table.expired.clear()
 
     def pause_between_entries(self, pause: bool) -> None:
-        """Sets whether `apply` stops for this event-loop iteration as soon as it has completed an entry. That lets a
-        flush of the state to disk begin, which it cannot in the middle of an entry.
-        """
+        """Sets whether `apply` ends its turn after each entry. A flush cannot begin in the middle of one."""
         self._pauses_between_entries = pause
 
     def call_when_applied(self, index: Index, function: Callable[[StateMachine], None]) -> None:
@@ -455,23 +423,17 @@ class Replica:
         self._when_applied = index, function
 
     def on_checkpoint(self, index: Index) -> None:
-        """Notes that a checkpoint (the state to return to after a crash) was taken at `index`. The bytes of applied
-        log, which decide when the next one is due, are counted from there.
-        """
+        """Counts the applied log bytes, which decide when a checkpoint is due, from the new checkpoint at `index`."""
         self.checkpoint_log_bytes = self.log.bytes_between(index, self.raft.applied)
 
     def replace_machine(self, machine: StateMachine) -> None:
-        """Switches to a state machine that was restored from a snapshot, and drops the queued entries, which the
-        snapshot includes.
-        """
+        """Switches to a state machine restored from a snapshot, and drops the queued entries, which it includes."""
         self.machine = machine
         self.unapplied.clear()
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
     def _on_applied(self) -> None:
-        """Releases the linearizable reads whose read index is now applied, and updates when the replica was last caught
-        up with its leader.
-        """
+        """Releases the reads whose read index is now applied, and updates the staleness."""
         self.reads.on_applied(self.raft.applied)
         self._update_staleness()
 
@@ -483,8 +445,5 @@ class Replica:
         self._update_staleness()
 
     def _update_staleness(self) -> None:
-        """Updates when the replica was last caught up with its leader, from the entry that the state machine has
-        applied last. Stale reads report the time since then as their age.
-        """
         if self.machine is not None:
             self.staleness.on_applied(self.machine.applied_index, self.machine.applied_term)

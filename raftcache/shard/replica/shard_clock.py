@@ -24,14 +24,10 @@ for drift: each clock may be 11 % wrong. The copies of expiring keys in clients'
 
 
 class ShardClock:
-    """One replica's estimate of its shard's time, by which keys expire: the time in the last log entry, advanced by the
-    monotonic clock.
-    """
+    """One replica's estimate of the shard time."""
 
     def __init__(self, clock_ms: int, now_ns: int) -> None:
-        """Starts the estimate of the shard time (the clock by which keys expire) at `clock_ms`, which the state machine
-        has reached, as of the monotonic time `now_ns`.
-        """
+        """Starts the estimate at the state machine's time `clock_ms`, as of the monotonic time `now_ns`."""
         self._base_ms, self._base_ns = clock_ms, now_ns
         self._base_term = Term(0)
         """The term of the leader whose time the estimate continues, or 0 if that is unknown."""
@@ -42,31 +38,25 @@ class ShardClock:
         moment; None if there was none. Entries of older terms and snapshots do not change it.
         """
         self.synced_term = Term(0)
-        """The last term in which this replica was the leader and agreed the shard time with the voters; see
-        `clock_sync`.
-        """
+        """The last term in which this replica led and agreed the shard time with the voters; see `clock_sync`."""
         self.day_offsets_ms = (0, 0)
-        """On a leader, the offsets that turn the monotonic clock into the earliest and the latest possible wall-clock
-        time.
-        """
+        """On a leader, the offsets from the monotonic clock to the earliest and the latest possible time of day."""
 
     @property
     def has_leader_time(self) -> bool:
-        """Whether a leader has told this replica the shard time (the clock by which keys expire) since the node
-        started. If not, the replica's estimate lacks the time for which the node was down.
-        """
+        """Whether a leader has given the shard time since the node started. If not, the estimate lacks the downtime."""
         return self.last_leader_time is not None
 
     def leader_time_ms(self, now_ns: int) -> int:
-        """Returns the shard time (the clock by which keys expire) that a leader last gave, plus the time since then, or
-        0 if none did. Unlike `now_ms`, it may be ahead of the log.
+        """Returns the shard time that a leader last gave, plus the time since then, or 0 if none did. Unlike `now_ms`,
+        it may be ahead of the log.
         """
         return (
             0 if self.last_leader_time is None else self.last_leader_time[0] + (now_ns - self.last_leader_time[1]) // MS
         )
 
     def now_ms(self, now_ns: int) -> int:
-        """Returns the estimated shard time, the clock by which keys expire, at the monotonic time `now_ns`."""
+        """Returns the estimated shard time at the monotonic time `now_ns`."""
         return self._base_ms + max(0, now_ns - self._base_ns) // MS
 
     def time_of_day(self, now_ns: int) -> tuple[int, int]:
@@ -77,22 +67,17 @@ class ShardClock:
         return max(1, now_ns // MS + earliest_ms), max(1, now_ns // MS + latest_ms)
 
     def reset(self, time_ms: int, now_ns: int, term: Term = Term(0)) -> None:
-        """Restarts the estimate of the shard time (the clock by which keys expire) from `time_ms`, as of the monotonic
-        time `now_ns`. `term` is that of the leader that gave this time, or 0 if unknown.
-        """
+        """Restarts the estimate from `time_ms` at `now_ns`. `term` is that of the leader that gave it, or 0 if unknown."""
         self._base_ms, self._base_ns, self._base_term = time_ms, now_ns, term
 
     def sync(self, time_ms: int, now_ns: int, term: Term) -> None:
-        """Sets the shard time (the clock by which keys expire) that this replica, as the new leader of `term`, has
-        agreed with the voters. From then on it may propose writes.
-        """
+        """Sets the time that the new leader of `term` has agreed with its voters. It may then propose writes."""
         self.reset(time_ms, now_ns, term)
         self.synced_term, self.last_leader_time = term, (time_ms, now_ns)
 
     def on_appended(self, entries: list[LogEntry], term: Term, now_ns: int) -> None:
-        """Restarts the estimate of the shard time (the clock by which keys expire) from the newest of `entries` that
-        carries a timestamp. Call it for appended entries that this replica did not stamp itself; `term` is its current
-        term.
+        """Restarts the estimate from the newest of `entries` that carries a time. Call it for appended entries that
+        this replica did not propose; `term` is its current term.
         """
         self.log_term = entries[-1].term
         for entry in reversed(entries):
@@ -108,8 +93,6 @@ class ShardClock:
                 return
 
     def on_applied(self, clock_ms: int, now_ns: int) -> None:
-        """Advances the estimate of the shard time (the clock by which keys expire) to the state machine's time
-        `clock_ms` if that is later, as it is while the log is replayed after a restart.
-        """
+        """Advances the estimate to the state machine's `clock_ms` if that is later, as during a replay of the log."""
         if clock_ms > self.now_ms(now_ns):
             self.reset(clock_ms, now_ns)

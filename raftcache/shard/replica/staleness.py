@@ -34,18 +34,12 @@ rounds of clients' reads are numbered from 1.
 
 
 class Staleness:
-    """Tracks how far one replica may be behind its leader, as the time since it last knew that it had applied every
-    acknowledged write (it was "caught up").
-    """
+    """Tracks when one replica last knew that it was caught up."""
 
     def __init__(self, raft: Raft, pause_ns: int) -> None:
-        """Starts to track how far the replica of `raft` may be behind its leader, which is unknown at first. `pause_ns`
-        is the shortest pause of the process during which the other replicas could elect a new leader.
-        """
+        """`pause_ns` is the shortest pause of the process during which the others could elect a new leader."""
         self.caught_up_ns: int | None = None
-        """When the replica last knew that it had applied every acknowledged write, or None if it has not since it was
-        opened.
-        """
+        """When the replica last knew that it was caught up, or None if it has not since it was opened."""
         self._raft = raft
         self._pause_ns = pause_ns
         self._target = (Index(0), Term(0), 0)
@@ -66,25 +60,19 @@ class Staleness:
         """While the replica is quiesced, a function that replaces `caught_up_ns`; otherwise None."""
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
-        """Records the commit index that the leader of `term` has sent. Once it is applied, the replica counts as caught
-        up as of `now_ns`.
-        """
+        """Records the commit index that the leader of `term` has sent, unless a pause makes it unreliable."""
         self.detect_pause(now_ns)
         if not self.unsure_after_pause:
             self._target = (commit, term, now_ns)
 
     def on_applied(self, index: Index, term: Term) -> None:
-        """Checks whether the last applied entry, given by `index` and `term`, reaches the commit index that the leader
-        sent last. If so, the replica counts as caught up as of the time at which that index arrived.
-        """
+        """Counts the replica as caught up as of the target's time, if the last applied entry reaches the target."""
         commit, least_term, at_ns = self._target
         if at_ns and index >= commit and term >= least_term:
             self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Updates when the replica was last caught up with its leader. If the process was paused, the leader may have
-        changed unnoticed, so it requests a read index to find out, unless one is outstanding.
-        """
+        """Updates `caught_up_ns`. After a pause it requests a read index, unless one is outstanding."""
         self._refresh(now_ns)
         if self.unsure_after_pause and not self._requested_ns:
             with contextlib.suppress(Unavailable, Overloaded):
@@ -101,30 +89,23 @@ class Staleness:
         self._requested_ns = 0
 
     def on_read_index_dropped(self) -> None:
-        """Notes that Raft has dropped the read index request by which the replica checks, after a pause of the process,
-        whether it is caught up. The next tick requests another.
-        """
+        """Notes that Raft has dropped the request for a read index. The next tick makes another."""
         self._requested_ns = 0
 
     def age_ms(self, now_ns: int) -> int:
-        """Returns the milliseconds since the replica last knew that it had every acknowledged write, or
-        `AGE_UNKNOWN_MS` if it never has since it was opened.
-        """
+        """Returns the time since the replica was last caught up, or `AGE_UNKNOWN_MS` if it has not been yet."""
         if self._quiesced_caught_up_ns is not None:
             return (now_ns - self._quiesced_caught_up_ns()) // MS
         self._refresh(now_ns)
         return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // MS
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
-        """Notes that the replica, which is caught up with its leader, stops getting ticks because its group is idle.
-        Until `unquiesce`, `caught_up_ns()` returns the latest time at which it is known to be still caught up.
-        """
+        """Notes that a caught-up replica quiesces. Meanwhile, `caught_up_ns()` says when it was last caught up."""
         self._quiesced_caught_up_ns = caught_up_ns
 
     def unquiesce(self, *, running_ns: int, now_ns: int) -> None:
-        """Resumes tracking how far the replica may be behind, now that it gets ticks again after an idle time.
-        `running_ns` is when the process was last seen running, so that the idle time is not mistaken for a pause of the
-        process.
+        """Resumes tracking. `running_ns` is when the process was last seen running, so that the quiesced time is not
+        mistaken for a pause.
         """
         assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} is not quiesced"
         self.caught_up_ns, self._quiesced_caught_up_ns, self._running_ns = (
@@ -135,18 +116,15 @@ class Staleness:
         self.detect_pause(now_ns)
 
     def detect_pause(self, now_ns: int) -> None:
-        """Notes that the process is running, and checks whether it was suspended for an election timeout before. If so
-        it sets `unsure_after_pause`, because a new leader may have been elected meanwhile. Call it before sending or
-        trusting a commit index.
+        """Notes that the process is running, and sets `unsure_after_pause` if it was paused before. Call it before
+        sending or trusting a commit index.
         """
         if self._running_ns and now_ns - self._running_ns > self._pause_ns:
             self.unsure_after_pause, self._paused_until_ns = True, now_ns
         self._running_ns = now_ns
 
     def _refresh(self, now_ns: int) -> None:
-        """Checks whether the process was suspended for long enough to miss an election. Unless that leaves it in doubt,
-        a leader that has applied all its committed entries is marked as caught up now.
-        """
+        """Marks a leader that has applied all its committed entries as caught up, unless a pause leaves it unsure."""
         self.detect_pause(now_ns)
         raft = self._raft
         if (

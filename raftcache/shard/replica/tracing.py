@@ -59,9 +59,7 @@ class EntryTraces:
         self._open: dict[Index, _TracedEntry] = {}
 
     def on_proposed(self, index: Index, term: Term, requests: Iterable[Request]) -> None:
-        """Starts the spans for `requests`, which were appended as the entry at `index` in `term`. It does nothing if
-        none of them is sampled.
-        """
+        """Starts the spans for the sampled ones of `requests`, which were appended at `index` in `term`."""
         sampled = [request.span for request in requests if request.span is not None and request.span.recording]
         if sampled:
             self.finish(index, NotLeader.reason)
@@ -115,9 +113,7 @@ def start_forward_spans(tracer: Tracer, requests: list[Request]) -> dict[Request
 
 
 class TracingSubmitter:
-    """A `Submitter` that wraps each request in a tracing span, as a child of its `traceparent`. It is used only while
-    tracing is on.
-    """
+    """A `Submitter` that wraps each request in a tracing span, as a child of its `traceparent`."""
 
     def __init__(
         self,
@@ -142,9 +138,7 @@ class TracingSubmitter:
         """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Starts a span for each sampled request, and submits all requests to the node. A span ends when its reply
-        is delivered to `sink`.
-        """
+        """Submits `requests`, and starts a span for each sampled one that ends when its reply is delivered."""
         spans: dict[int, Span] = {}
         name, limit = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY, self._limit
         if limit is not None:
@@ -187,9 +181,6 @@ class _TracedSink:
         self._spans = spans
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Ends the tracing span of each reply's request, with its shard, log index and any error, and then passes the
-        replies on to the wrapped sink.
-        """
         for reply in replies:
             span = self._spans.pop(id(reply.token), None)
             if span is not None:

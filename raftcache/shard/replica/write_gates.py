@@ -33,9 +33,7 @@ class WriteGate:
     """The base class of the reasons for which a leader keeps queued writes out of its log for a while."""
 
     def is_in_force(self) -> bool:
-        """Returns whether this reason for holding back a leader's writes (a gate) may still block one. Once it is
-        False, the gate is dropped until it is added again.
-        """
+        """Returns whether this gate may still block a write. If not, it is dropped until it is added again."""
         raise NotImplementedError
 
     def blocks(self, request: Request) -> bool:
@@ -59,8 +57,7 @@ class KeyGate(Protocol):
 
 
 class ClockGate(WriteGate):
-    """Blocks all writes at a new leader until it has agreed with its voters on the shard time, the clock by which keys
-    expire, which goes into every entry.
+    """Blocks all writes at a new leader until it has agreed the shard time, which every entry carries, with its voters.
 
     It stays in force while the replica does not lead, so that it is in place the moment the replica is elected.
     """
@@ -70,35 +67,25 @@ class ClockGate(WriteGate):
         self._clock = clock
 
     def is_in_force(self) -> bool:
-        """Returns whether writes may still have to wait for the clock: True until the replica leads and has, in its
-        term, agreed with its voters on the time by which keys expire.
-        """
         return self._raft.role is not RaftRole.LEADER or self._clock.synced_term != self._raft.term
 
     def blocks(self, request: Request) -> bool:
-        """Returns True for every write at a leader, which has yet to agree with its voters on the time by which keys
-        expire. It returns False if the replica does not lead.
-        """
         # A replica that does not lead must not keep writes waiting: they belong to the next leader.
         del request
         return self._raft.role is RaftRole.LEADER
 
 
 class EvictionGate(WriteGate):
-    """Blocks all writes but evictions while a namespace has outgrown its limit faster than the leader could evict."""
+    """Blocks all writes but evictions and the commands of a split while eviction has fallen behind."""
 
     def __init__(self) -> None:
         self.behind = False
         """Whether eviction has fallen behind."""
 
     def is_in_force(self) -> bool:
-        """Returns whether eviction has fallen so far behind that the leader holds back other writes."""
         return self.behind
 
     def blocks(self, request: Request) -> bool:
-        """Returns whether the write must wait while eviction catches up, which is true of all writes but evictions
-        and the commands of a split.
-        """
         return type(request.operation) is not Evict and not isinstance(request.operation, SplitOperation)
 
 
@@ -119,12 +106,8 @@ class SplitGate(WriteGate):
         self._tracker = tracker
 
     def is_in_force(self) -> bool:
-        """Returns whether this gate still applies to writes: the split's copy has not been stopped, and the replica
-        still leads in the term in which the copy began.
-        """
         return not self.is_removed and self._raft.term == self._term and self._raft.role is RaftRole.LEADER
 
     def blocks(self, request: Request) -> bool:
-        """Returns whether the write must wait for the split's last step, or for its copy to catch up."""
         waits = self.blocks_all or 0 < self.changed_bytes_max <= self._tracker.changed_bytes
         return waits and not isinstance(request.operation, SplitOperation)

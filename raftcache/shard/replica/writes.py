@@ -52,9 +52,7 @@ NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 
 
 class PendingWrites:
-    """The writes that wait at one replica: those queued for the next log entry, and those proposed and not yet
-    applied.
-    """
+    """The writes that wait at one replica: queued for the next log entry, or proposed and not yet applied."""
 
     def __init__(
         self,
@@ -100,16 +98,12 @@ class PendingWrites:
     # --- Gates --------------------------------------------------------------------------------------------------------
 
     def add_gate(self, gate: WriteGate) -> None:
-        """Holds queued writes back from the log whenever `gate` blocks them, until that gate is no longer in force.
-        Adding it twice does nothing.
-        """
+        """Lets `gate` block queued writes until it is no longer in force. Adding it twice does nothing."""
         if gate not in self._gates:
             self._gates.append(gate)
 
     def set_key_gate(self, gate: KeyGate | None) -> None:
-        """Lets `gate` check the keys of each write just before it enters the log, or ends such checks. The writes that
-        the previous gate has set aside return to the queue.
-        """
+        """Installs or removes the key gate. The writes that the previous one has set aside return to the queue."""
         self._reclaim_set_aside()
         self._key_gate = gate
 
@@ -119,9 +113,7 @@ class PendingWrites:
         return self._key_gate is not None and self._key_gate.has_waiting()
 
     def resume(self, writes: list[Request]) -> None:
-        """Queues `writes` again, which have waited for the caches of clients. They go ahead of the ordinary writes,
-        which arrived later.
-        """
+        """Requeues `writes`, which were set aside. They go ahead of the ordinary writes, which arrived later."""
         urgent = [write for write in writes if self._is_urgent(write)]
         while self._queue and self._is_urgent(self._queue[0]):
             urgent.append(self._queue.popleft())
@@ -140,9 +132,7 @@ class PendingWrites:
             self._queue = deque([each for each in self._pending.at_replica(self._raft.id) if each in unproposed])
 
     def on_role_change(self) -> None:
-        """Handles a change of the replica's Raft role: the next time that it leads, writes wait again until it has
-        agreed with its voters on the time by which keys expire.
-        """
+        """Puts the clock gate back in place for the next time that the replica leads."""
         self.add_gate(self._clock_gate)
 
     @property
@@ -156,18 +146,14 @@ class PendingWrites:
         self.add_gate(self._eviction_gate)
 
     def _is_blocked(self, request: Request) -> bool:
-        """Returns whether a gate (a temporary reason to hold writes back, such as eviction being behind) keeps
-        `request` out of the log. Gates that are no longer in force are dropped first.
-        """
+        """Returns whether a gate blocks `request`. Gates that are no longer in force are dropped first."""
         self._gates = [gate for gate in self._gates if gate.is_in_force()]
         return any(gate.blocks(request) for gate in self._gates)
 
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write for the leader's next log entry. The commands of a split go to the front, and then evictions.
-        Right behind them go the writes that a transaction needs in order to finish while it has locked (latched) a hash slot.
-        """
+        """Queues a write. The commands of a split go first, then evictions, then writes that may overtake a latch."""
         ahead = self._types_ahead_of(request)
         if ahead is None:
             self._queue.append(request)
@@ -175,9 +161,7 @@ class PendingWrites:
             self._insert_behind(request, ahead)
 
     def _types_ahead_of(self, request: Request) -> tuple[type[Operation], ...] | None:
-        """Returns the types of operation that stay ahead of an urgent write in the queue, or None if `request` is an
-        ordinary write, which goes to the end.
-        """
+        """Returns the types of operation that stay ahead of an urgent write, or None for an ordinary write."""
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
@@ -188,9 +172,7 @@ class PendingWrites:
         return None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
-        """Inserts `request` before the first queued write whose operation is not of an `urgent` type, or else at the
-        end.
-        """
+        """Inserts `request` behind the writes of an `urgent` type at the front of the queue."""
         position = 0
         while position < len(self._queue) and isinstance(self._queue[position].operation, urgent):
             position += 1
@@ -202,24 +184,18 @@ class PendingWrites:
         return bool(self._queue)
 
     def can_propose(self) -> bool:
-        """Returns whether the first queued write may be proposed now: nothing holds it back (see `WriteGate`), and
-        fewer log entries of this term are in flight than `batches_in_flight_max`.
-        """
+        """Returns whether the first queued write passes the gates, and this term may have another entry in flight."""
         current, limit = self._raft.term, self._settings.raft.batches_in_flight_max
         return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
         )
 
     def _has_next(self) -> bool:
-        """Returns whether a write is queued, and the first one is not held back by a gate (a temporary reason to wait,
-        such as eviction being behind).
-        """
+        """Returns whether a write is queued, and no gate blocks the first one."""
         return bool(self._queue) and not (self._gates and self._is_blocked(self._queue[0]))
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
-        """Proposes queued writes, with as many commands in each log entry as fit, until the queue is empty or must
-        wait.
-        """
+        """Proposes queued writes, as many in each log entry as fit, until the queue is empty or must wait."""
         while self.can_propose():
             batch, commands, namespaces_epoch = self._next_batch(machine)
             if not batch:
@@ -341,9 +317,7 @@ class PendingWrites:
         return [batch for batch in found if batch is not None]
 
     def on_committed(self, through: Index, now_ns: int) -> None:
-        """Reports the time from proposal to commit to the metrics, if the new commit index `through` covers the one
-        entry that is being timed as a sample.
-        """
+        """Reports the commit latency of the timed entry, if the new commit index `through` covers it."""
         index, term, began_ns = self._timed_entry
         if term and through >= index:
             # After a change of term, another entry may have been committed at that index.
@@ -381,9 +355,7 @@ class PendingWrites:
             self._refuse(self._proposed.pop(position), lost)
 
     def _refuse(self, batch: list[Request], refusal: RaftCacheError) -> None:
-        """Refuses the writes of `batch`, which certainly had no effect, with `refusal`, and counts them as failed for
-        the metrics. The router may retry them at the next leader.
-        """
+        """Refuses writes that certainly had no effect, and counts them as failed. The router may retry them."""
         self.failed += len(batch)
         for request in batch:
             self._pending.refuse(request, refusal, self._shard)
@@ -407,9 +379,7 @@ class PendingWrites:
                 self._pending.fail(request, Unavailable(why), self._shard)
 
     def drop_replied(self) -> None:
-        """Forgets queued writes that have had their reply, and proposals of older terms for which nobody waits any
-        more.
-        """
+        """Forgets queued writes that have had their reply, and proposals of older terms that nobody waits for."""
         self._queue = deque([request for request in self._queue if not request.replied])
         for position, batch in list(self._proposed.items()):
             if position[1] != self._raft.term and all(request.replied for request in batch):
@@ -426,9 +396,8 @@ class PendingWrites:
 def _close_sessions(
     machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int, user: UserId
 ) -> None:
-    """Appends commands to a log entry's batch that close old client sessions (which deduplicate retried writes), so
-    that there is space for `opening` new ones, the last of which is `user`'s; see `SessionTable.to_close`. Nobody
-    waits for their results.
+    """Appends commands that close old sessions, to make space for `opening` new ones, the last of which is `user`'s;
+    see `SessionTable.to_close`. Nobody waits for their results.
     """
     for close in machine.sessions_to_close(opening=opening, user=user):
         batch.append(Request(None, close, SHARD_WIDE, 0, replied=True))
