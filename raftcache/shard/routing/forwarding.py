@@ -71,11 +71,9 @@ def encode_requests(
 def decode_requests(
     payload: bytes, now_ns: int, is_congested: Callable[[], bool] = lambda: False
 ) -> tuple[ShardId, list[Request]]:
-    """Decodes a payload of requests that another node has forwarded, and returns their shard and the requests.
+    """Returns the shard and the requests of a payload.
 
-    Each is bound to that shard and marked as not to be forwarded again, and its `token` is its position in the list. All share one
-    `ResponseBudget`, which stops their reads when the response is full or `is_congested` says that earlier responses
-    are piling up.
+    Each request is `local_only`, and its `token` is its position in the list. All share one `ResponseBudget`.
 
     Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
@@ -149,12 +147,7 @@ class ForwardedReplySink:
     def __init__(
         self, shard: ShardId, expected: int, respond: Callable[[bytes], None], on_buffered: Callable[[int], None]
     ) -> None:
-        """Prepares to collect the `expected` number of replies to requests that another node has forwarded, and to pass
-        them to `respond` as one encoded response.
-
-        `on_buffered` is called with each change in the bytes of replies that are buffered here; it is negative when
-        they are sent.
-        """
+        """`on_buffered` is called with each change in the buffered bytes, which is negative when they are sent."""
         self._shard = shard
         self._expected = expected
         self._respond = respond
@@ -163,9 +156,7 @@ class ForwardedReplySink:
         self._bytes = 0
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Buffers replies to forwarded requests, and sends the response to the forwarding node once all have come.
-        Beyond `WRITE_REPLY_BYTES_MAX`, results that carry values are replaced by errors.
-        """
+        """Buffers `replies`. Beyond `WRITE_REPLY_BYTES_MAX`, results that carry values are replaced by errors."""
         size = 0
         for reply in replies:
             if not isinstance(reply.result, RaftCacheError):
@@ -184,9 +175,7 @@ class ForwardedReplySink:
 
 
 def _result_too_large_error(result: Result) -> RaftCacheError:
-    """Returns the `OutcomeUnknown` error that replaces the result of a forwarded request when it does not fit into the
-    response.
-    """
+    """Returns the error that replaces a result which does not fit into the response."""
     return OutcomeUnknown(f"the result, of {value_bytes(result)} bytes, did not fit into one message between nodes")
 
 

@@ -20,9 +20,7 @@ from raftcache.statemachine.operations import KeyOperation, Operation, PutMany, 
 from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, OptimisticCommit
 
 RESOLUTION: Final = 256
-"""The inverse of the sampling precision: one sample stands for at most 1/256 of the operations before it in the
-window.
-"""
+"""The inverse of the precision: one sample stands for at most 1/256 of the operations before it in the window."""
 HOT_SHARE_MIN: Final = 0.01
 """The smallest share of a window's operations at which a key counts as hot. It takes at least three samples; smaller
 shares are noise.
@@ -48,7 +46,6 @@ class KeySampler:
         """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Counts and samples the requests, and then submits them to the node unchanged."""
         for request in requests:
             self._operations += request.operation.write_count()
             while self._next_sample <= self._operations:
@@ -65,9 +62,7 @@ class KeySampler:
         return operations, {key: count for key, count in counts.items() if count >= count_min}
 
     def _sample(self, operation: Operation) -> None:
-        """Credits the key of `operation` with all operations since the last sample, to estimate how hot it is, and
-        chooses at random which operation to sample next.
-        """
+        """Credits the key of `operation` with all operations since the last sample, and draws the next gap."""
         found = self._key_of(operation)
         if found is not None and len(found[1]) <= KEY_BYTES_CEILING:
             key = found[0], stored_key(found[1])

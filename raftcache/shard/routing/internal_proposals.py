@@ -27,9 +27,7 @@ IN_FLIGHT_MAX: Final = 4096
 
 
 class InternalProposals:
-    """Proposes writes that the leaders on this node make on their own account, such as expiry and eviction. There is
-    one per node, used only on the event loop.
-    """
+    """Proposes the writes that this node's leaders make on their own account. It is used only on the event loop."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, pending: PendingRequests) -> None:
         self._clock = env.clock

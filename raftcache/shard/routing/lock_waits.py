@@ -30,9 +30,7 @@ timeout, because a longer silence would hide a node that is cut off.
 
 @dataclass(slots=True)
 class LockWaiter:
-    """One long poll (an `ObserveLock` request) that waits for a distributed lock to change its holder, until `until_ns`
-    at the latest.
-    """
+    """One long poll, which waits until `until_ns` at the latest."""
 
     request: Request
     observe: ObserveLock
@@ -62,15 +60,13 @@ class LockWaits:
         self._waiters: dict[bytes, list[LockWaiter]] = {}
         """The waiting requests, by the `lock_key` of their lock."""
         self.unchecked: dict[ShardId, dict[bytes, None]] = {}
-        """For each shard, the keys of the locks that the next `check` must read, because they have changed or have a
-        new waiter.
-        """
+        """For each shard, the locks that the next `check` must read, because they have changed or have a new waiter."""
         self.finished: list[Request] = []
         """The requests whose wait has ended. The router takes them from here to the leader."""
         registry.owner_subscribers.append(self._on_owners_changed)
 
     def __len__(self) -> int:
-        """Returns the number of requests that wait for a distributed lock to change its holder."""
+        """Returns the number of waiting requests."""
         return sum(map(len, self._waiters.values()))
 
     def add(self, request: Request, observe: ObserveLock, now_ns: int) -> None:
@@ -104,8 +100,7 @@ class LockWaits:
                 self._ready_queue.add(replica)
 
     def check(self, machine: StateMachine) -> None:
-        """Reads from `machine` the shard's distributed locks that have changed or have a new waiter, and ends the waits
-        of the requests whose lock has changed as they wanted.
+        """Reads the shard's `unchecked` locks from `machine`, and ends the waits that are over.
 
         Raises: `Corruption` or `StateLost` if the state is damaged or gone.
         """
@@ -122,9 +117,7 @@ class LockWaits:
                 self._finish_due(lock, 0)
 
     def tick(self, now_ns: int) -> None:
-        """Ends the waits of the requests that have waited long enough for a distributed lock to change. The router then
-        has them read the lock as it is.
-        """
+        """Ends the waits whose time is up."""
         for lock in list(self._waiters):
             self._finish_due(lock, now_ns)
 
@@ -139,9 +132,7 @@ class LockWaits:
             self._finish_due(lock, 0)
 
     def _finish_due(self, lock: bytes, through_ns: int) -> None:
-        """Ends the waits for the lock with the key `lock` whose time limit is at most `through_ns`. Their requests go to
-        `finished`, from where the router takes them to the leader.
-        """
+        """Moves the waiters of `lock` whose time limit is at most `through_ns` to `finished`."""
         for waiting in self._waiters.pop(lock, []):
             if waiting.until_ns > through_ns:
                 self._waiters.setdefault(lock, []).append(waiting)

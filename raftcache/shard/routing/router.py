@@ -85,9 +85,7 @@ served. The results of writes come on top; the transport drops responses beyond 
 
 
 class Router:
-    """Takes each request to a replica that can serve it: on this node, or by forwarding it to the leader's node. It
-    parks and retries requests whose shard has no known leader. There is one per node, used only on the event loop.
-    """
+    """Takes each request to a replica that can serve it. There is one per node, used only on the event loop."""
 
     def __init__(
         self,
@@ -113,11 +111,9 @@ class Router:
         self._parked: dict[ShardId, list[Request]] = {}
         """Requests that wait for a leader, by the shard at which they were tried last."""
         self._awaiting_open: dict[ShardId, list[Request]] = {}
-        """Requests for new shards that this node leads, and that the split which made them has not opened yet."""
+        """Requests for children that this node leads, and that are still filling."""
         self._due: set[ShardId] = set()
-        """The shards whose parked requests the next turn of the engine retries, because there is news of their
-        leader.
-        """
+        """The shards whose parked requests the next turn retries, because there is news of their leader."""
         self._tried: set[ShardId] = set()
         """The shards that have had their one extra retry since the last tick. Without this limit, nodes with wrong
         leader hints could retry in a busy loop.
@@ -180,9 +176,7 @@ class Router:
         self._ready_queue.schedule_turn()
 
     def _admission_error(self) -> RaftCacheError:
-        """Returns the error for a request that cannot be admitted, because the node is shutting down or has too many in
-        flight.
-        """
+        """Returns the error for a request that finds the node shutting down or overloaded."""
         if self._pending.closed:
             return Unavailable("the node is shutting down")
         self.overloaded += 1
@@ -258,9 +252,7 @@ class Router:
         return shard >= self._registry.metadata.next_shard and self._clock.monotonic_ns() < give_up_ns
 
     def _route_to_leader(self, shard: ShardId, waiting: list[Request], now_ns: int) -> None:
-        """Queues the requests at this node's replica if it leads the shard, and forwards them if another leader is
-        known. Otherwise it parks them: they wait here until there is a leader.
-        """
+        """Queues the requests at the local leader, forwards them to a known remote one, or else parks them."""
         if self._registry.is_gone(shard):
             self._refuse_for_gone_shard(shard, waiting)
             return
@@ -301,8 +293,7 @@ class Router:
                 self._pending.reply(request, SessionExpired(f"{gone} with its sessions; {unknown}"), shard)
 
     def _keep_until_open(self, shard: ShardId, waiting: list[Request], now_ns: int) -> list[Request]:
-        """Holds back the `waiting` requests until `shard`, which a split is creating, begins to serve its slots. The
-        split's own commands are not held back, and are returned for the caller to route.
+        """Holds requests back until the child `shard` is open. The split's own commands pass, and are returned.
 
         A request waits no longer than it would for a leader, because any client can name such a shard in a session id.
         """
@@ -321,9 +312,7 @@ class Router:
         self._route_to_leaders(self._awaiting_open.pop(shard, []))
 
     def _refuse_local_only(self, shard: ShardId, waiting: list[Request]) -> list[Request]:
-        """Refuses the requests that must not be forwarded with `NotLeader` and a leader hint, and returns the
-        others.
-        """
+        """Refuses the `local_only` requests with `NotLeader` and a leader hint, and returns the others."""
         others = [request for request in waiting if not request.local_only]
         if len(others) < len(waiting):
             hint = self._registry.not_leader_error(shard)
@@ -356,9 +345,7 @@ class Router:
         return kept
 
     def _route_stale(self, shard: ShardId, reads: list[Request], now_ns: int) -> None:
-        """Queues stale reads at this node's replica of the shard, or forwards them to a voter's node if there is no
-        usable replica here.
-        """
+        """Queues stale reads at the local replica, or forwards them to a voter's node if none here is usable."""
         replica = self._registry.local(shard)
         if replica is not None and replica.machine is not None and not replica.stopped:
             replica.enqueue_stale(reads)
@@ -439,9 +426,7 @@ class Router:
     def _on_response(
         self, shard: ShardId, node: NodeId, part: list[Request], response: bytes, *, to_leader: bool
     ) -> None:
-        """Handles the response to forwarded requests: passes on their replies, retries those that were refused or did
-        not fit, and updates the leader hint.
-        """
+        """Passes on the replies to forwarded requests, retries refused or skipped ones, and updates the leader hint."""
         try:
             replies = decode_replies(response, part)
         except (ValueError, UnsupportedVersion) as error:
@@ -519,9 +504,7 @@ class Router:
     # --- Waiting for a leader -----------------------------------------------------------------------------------------
 
     def _park(self, shard: ShardId, waiting: Iterable[Request], now_ns: int) -> None:
-        """Keeps requests, in order, until the shard has a leader. Those that have waited for too long are refused
-        instead.
-        """
+        """Keeps requests, in order, until the shard has a leader. Those that have waited too long are refused."""
         parked = self._parked.setdefault(shard, [])
         for request in waiting:
             if request.retry_until_ns > now_ns:
@@ -530,9 +513,7 @@ class Router:
                 self._pending.refuse(request, _no_leader_error(shard), shard)
 
     def reroute_queued(self, replica: Replica) -> None:
-        """Takes the queued requests from a replica that is not the leader or is transferring leadership, and parks them
-        for the next leader.
-        """
+        """Parks the queued requests of a replica that does not lead, or is transferring its leadership."""
         released = replica.take_queued()
         if released and (released := self._refuse_local_only(replica.shard, released)):
             # The requests that are parked already arrived later, so they go behind.
@@ -544,9 +525,7 @@ class Router:
         self._registry.update_leader_hint(shard, None, self.retry_soon)
 
     def retry_soon(self, shard: ShardId) -> None:
-        """Schedules a retry of the requests that wait for the shard to have a leader, because there is news of one. It
-        does so at most once between two ticks.
-        """
+        """Schedules a retry of the shard's parked requests after news of its leader, at most once between two ticks."""
         if shard not in self._tried and self._parked.get(shard):
             self._tried.add(shard)
             self._due.add(shard)
@@ -558,10 +537,7 @@ class Router:
         self._ready_queue.schedule_turn()
 
     def retry_due(self) -> None:
-        """Routes the requests that are due for another attempt: redirected and refused ones, those that have finished
-        waiting for a distributed lock, and those that wait for a leader of which there is news. The engine calls it at
-        the start of each event-loop iteration in which it runs.
-        """
+        """Routes the requests that are due for another attempt. The engine calls it at the start of each turn."""
         if self._pending.redirected:
             reads, self._pending.redirected = self._pending.redirected, []
             self._route_to_leaders(reads)
@@ -585,9 +561,7 @@ class Router:
                 self.unpark(shard)
 
     def unpark(self, shard: ShardId) -> None:
-        """Routes the requests that wait for a leader of the shard again, in order. They are parked again if there is
-        still none.
-        """
+        """Routes the shard's parked requests, in order. They are parked again if there is still no leader."""
         self._route_to_leaders(self._parked.pop(shard, []))
 
     def _route_to_leaders(self, requests: list[Request]) -> None:
@@ -597,9 +571,7 @@ class Router:
             self._route_to_leader(owner, group, now_ns)
 
     def tick(self) -> None:
-        """Retries all requests that wait for a leader, and the forwarded reads that a congested node did not serve. It
-        also ends the waits for distributed locks whose time is up.
-        """
+        """Retries all requests that are parked, deferred or waiting for a child, and ends the expired lock waits."""
         now_ns = self._clock.monotonic_ns()
         self._tried.clear()
         self.lock_waits.tick(now_ns)
@@ -612,9 +584,7 @@ class Router:
 
 
 def _is_unrepeatable(request: Request) -> bool:
-    """Returns whether `request` is a write that the node cannot retry because its order matters, and that has no
-    session in which its client would retry it.
-    """
+    """Returns whether `request` is a write that neither the node (it is ordered) nor a session can retry."""
     return request.ordered and request.stamp is None and request.operation.writes()
 
 
@@ -624,16 +594,12 @@ def _unreplied(requests: Iterable[Request]) -> list[Request]:
 
 
 def _serves_restore(request: Request) -> bool:
-    """Returns whether the request is allowed while a backup is being restored: it is for the shard with the cluster
-    metadata, is part of the restore, or belongs to a split that began before the restore and must be able to end.
-    """
+    """Returns whether the request is allowed during a restore. A split that began before it must be able to end."""
     return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces, SplitOperation))
 
 
 def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersion:
-    """Returns the error for an operation that the cluster may not use yet, because its `feature_level` has not been
-    raised after an upgrade.
-    """
+    """Returns the error for an operation that needs more than the cluster's `feature_level`."""
     return UnsupportedVersion(
         f"{type(operation).__name__} needs feature level {operation.feature_level()}, and the cluster has {feature_level}: "
         "when all nodes run the new release, `raftcache cluster upgrade` raises it"
@@ -641,9 +607,7 @@ def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersi
 
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
-    """Returns the error for a request that has waited in vain for its shard to have a reachable leader. A negative
-    `shard` means that no shard owns its slot.
-    """
+    """Returns the error for a request that was parked in vain. A negative `shard` means that its slot has no owner."""
     if shard < 0:
         return Unavailable("no shard owns this slot, according to this node's newest cluster metadata")
     return Unavailable(
