@@ -53,9 +53,7 @@ class RpcNetwork(Protocol):
         deadline_ns: int,
         /,
     ) -> None:
-        """Sends the encoded request of an RPC to whichever node listens at `address`, for when its id is not known yet.
-        `on_reply` is called once, later, with the encoded response or an error.
-        """
+        """Like `request`, but to whichever node listens at `address`, for when its id is not known yet."""
 
 
 def ignore_response(response: object) -> None:
@@ -108,9 +106,7 @@ class RpcEndpoint:
         on_response: OnResponse[ResponseT],
         deadline_ns: int | None = None,
     ) -> None:
-        """Sends a request to whichever node listens at `address`, and calls `on_response` once, later, with its
-        response or an error. `deadline_ns` is a time of the monotonic clock, and replaces the RPC's timeout.
-        """
+        """Like `call`, but to whichever node listens at `address`. `on_response` never runs before this returns."""
         payload, on_reply = rpc.request.encode(request), partial(self._on_reply, NodeId(0), rpc, on_response)
         self._network.request_address(address, rpc.number, payload, on_reply, self._deadline(rpc, deadline_ns))
 
@@ -139,9 +135,7 @@ class RpcEndpoint:
             on_done(outcomes)
 
     def _deadline(self, rpc: Rpc[RequestT, ResponseT], deadline_ns: int | None) -> int:
-        """Returns `deadline_ns` if the caller gave one, and otherwise the monotonic time at which the RPC's default
-        timeout ends.
-        """
+        """Returns `deadline_ns` if the caller gave one, and otherwise the end of the RPC's default timeout."""
         return self._clock.monotonic_ns() + rpc.timeout_ms * NS_PER_MS if deadline_ns is None else deadline_ns
 
     def _on_reply(
@@ -224,9 +218,7 @@ class RpcEndpoint:
             handler(from_node, payload, respond)
 
     def _register(self, rpc_number: int, handler: _RawHandler) -> None:
-        """Registers the handler for the encoded requests of the RPC with this number. Raises: `ValueError` if it has
-        one already.
-        """
+        """Registers the handler for an RPC's encoded requests. Raises: `ValueError` if it has one already."""
         if rpc_number in self._handlers:
             raise ValueError(f"RPC {rpc_number} already has a handler")
         self._handlers[rpc_number] = handler

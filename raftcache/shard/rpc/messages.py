@@ -126,15 +126,15 @@ GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=200
 
 
 class DocumentChanges(Struct):
-    """What a node needs to bring its cached copy of a shared document, such as the cluster metadata, to the version
-    `epoch`: patches, or the whole document. With neither, it only announces that version.
+    """The patches, or the whole document, that bring a node's cache of a replicated document to `epoch`. With neither,
+    it only announces that epoch.
     """
 
     epoch: U64
     patches: list[bytes] = []
     """Consecutive patches, of which the last leads to `epoch`."""
     whole: bytes = b""
-    """The whole replicated document, such as the cluster metadata, encoded. It is sent only if `patches` is empty."""
+    """The encoded document. It is sent only if `patches` is empty."""
 
 
 PULL_METADATA: Final = Rpc(2, int, DocumentChanges | None, timeout_ms=2000)
@@ -147,7 +147,7 @@ PUSH_METADATA: Final = Rpc(3, DocumentChanges, int | None, timeout_ms=2000, requ
 
 
 class ClockReading(Struct):
-    """A node's wall clock, and the shard time (by which keys expire) at one of its replicas.
+    """A node's wall clock, and the shard time at one of its replicas.
 
     All fields but `wall_ms` are 0 if the replica is not on that node.
     """
@@ -166,9 +166,7 @@ READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
 
 
 class KeysRead(Struct, array_like=True):
-    """Tells a replica on another node which keys of one namespace the sender has read, so that its eviction order
-    counts them as used too.
-    """
+    """The keys of one namespace that the sender has read, for the eviction order of `replica`."""
 
     replica: ReplicaId
     namespace: int
@@ -180,9 +178,7 @@ GOSSIP_READS: Final = Rpc(32, list[KeysRead], None, timeout_ms=1000)
 
 
 class EvictionOrderRequest(Struct):
-    """A request for the next page of keys in the eviction order that a replica on the receiver has for a namespace.
-    The sender fills its own new order with them, as after a restart.
-    """
+    """A request for the next page of the eviction order that `replica` has for a namespace."""
 
     replica: ReplicaId
     namespace: int
@@ -257,9 +253,7 @@ class HistoryRequest(Struct):
 
     shard: ShardId
     ranges: tuple[tuple[int, int], ...]
-    """The slots whose changes the caller wants. They are fewer than the shard's if the caller watches a shard that was
-    split from it.
-    """
+    """The slots whose changes the caller wants. They are fewer than the shard's if the caller watches its child."""
     after: U64
     through: U64
     """The last revision of the page, as its first piece gave it; 0 when requesting the first piece."""
@@ -268,9 +262,7 @@ class HistoryRequest(Struct):
 
 
 class HistoryPiece(Struct, tag=True):
-    """The response to a `HistoryRequest`: one piece of an encoded page of key changes for watchers. The whole page ends
-    with the revision `through`, and has `page_bytes`.
-    """
+    """One piece of an encoded page of changes. The whole page ends with the revision `through`, and has `page_bytes`."""
 
     through: U64
     age_ns: U64
@@ -280,15 +272,13 @@ class HistoryPiece(Struct, tag=True):
 
 
 class HistoryCompacted(Struct, tag=True):
-    """The response of a replica that was asked for past key changes on behalf of watchers, and no longer keeps them."""
+    """The response of a replica that no longer keeps the requested changes."""
 
     newest_revision: U64
 
 
 class HistoryInParent(Struct, tag=True):
-    """The response of a replica that was asked for key changes from before the split that created its shard. They are
-    in the history of the shard that was split, `parent`.
-    """
+    """The response of a child that was asked for changes from before its split. They are in the history of `parent`."""
 
     parent: ShardId
     newest_revision: U64
@@ -305,9 +295,7 @@ PUSH_COMMITS: Final = Rpc(13, ShardId, None, timeout_ms=1000)
 
 
 class StateSummaryRequest(Struct):
-    """A leader's request for the counts and hashes of a replica's state at the log index `index`, to check that all
-    replicas have the same state.
-    """
+    """A leader's request for the `StateSummary` of a replica at the log index `index`."""
 
     shard: ShardId
     replica: ReplicaId
@@ -374,9 +362,7 @@ SpanFields = tuple[Term, Index, Index, Term]
 
 
 class LogSpansRequest(Struct):
-    """Asks the replica `to` which runs of log entries it holds. The replica `sender` uses that to find entries that a
-    log has lost to disk damage.
-    """
+    """Asks the replica `to` which spans of log entries it holds."""
 
     shard: ShardId
     to: ReplicaId
@@ -390,7 +376,7 @@ class LogSpansRequest(Struct):
 
 
 class LogSpans(Struct):
-    """The runs of log entries that a replica holds, as it tells a peer that looks for entries lost to disk damage."""
+    """The spans of log entries that a replica holds."""
 
     spans: list[SpanFields]
     leader_log_end: tuple[Term, Index] | None = None
@@ -402,9 +388,7 @@ LOG_SPANS: Final = Rpc(34, LogSpansRequest, LogSpans, timeout_ms=2000)
 
 
 class LogEntriesRequest(Struct):
-    """A request for the log entries of `span` (a run of one term) that the replica `to` holds, to repair a damaged
-    log.
-    """
+    """A request for the log entries of `span` that the replica `to` holds."""
 
     shard: ShardId
     to: ReplicaId
@@ -442,9 +426,7 @@ class MakeCopyRequest(Struct):
 
 
 class CopyStatus(Struct):
-    """A node's response to a request to copy a shard's state for a backup: the copy's id and age, or 0 while it is
-    still being made.
-    """
+    """A node's response to a `MakeCopyRequest`."""
 
     copy: int
     """The copy's id, or 0 while it is not made yet."""
