@@ -91,10 +91,10 @@ class SplitFailure:
 
 
 class ShardCopy:
-    """One leader's attempt to copy its shard into the two new shards of a split, and then to close it."""
+    """One leader's attempt to copy its shard into the two children, and then to close it."""
 
     def __init__(self, context: SplitContext, replica: Replica, machine: StateMachine, split: Split) -> None:
-        """Prepares the copy of the state `machine` of the leader `replica`. Nothing is sent before `start`."""
+        """Prepares the copy. Nothing is sent before `start`."""
         self.split = split
         self.replica = replica
         self.failure: SplitFailure | None = None
@@ -226,9 +226,7 @@ class ShardCopy:
     # --- While writes go on -------------------------------------------------------------------------------------------
 
     def _copy_or_pause(self, now_ns: int) -> None:
-        """Sends the next batch of records to the two new shards. If only a few changed records are left to copy, it
-        instead pauses the shard's writes for the final step of the copy.
-        """
+        """Sends the next batch or, if few changed records are left, pauses the writes for the last step."""
         tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
         batch = CopyBatch(self._machine.table, tracker, self.split.at, self._command_bytes_max)
         if (rate := self._context.registry.metadata.settings.jobs_bytes_per_second) != self._bytes_per_second:
@@ -270,8 +268,8 @@ class ShardCopy:
     # --- The last step ------------------------------------------------------------------------------------------------
 
     def _take_last_step(self) -> None:
-        """Sends the remaining changed records and the expected checksums to the two new shards. If both have already
-        confirmed the checksums, it proposes to close the shard. It does nothing until the shard's whole log is applied.
+        """Sends the remaining changed records and the checksums, or proposes to close the shard if both children have
+        confirmed those. It does nothing until the shard's whole log is applied.
         """
         applied = self._machine.applied_index
         if applied < self.replica.raft.last_index:
@@ -296,9 +294,7 @@ class ShardCopy:
             self._resume_writes()
 
     def _resume_writes(self) -> None:
-        """Resumes the writes that were paused for the final step of the copy, and postpones that step by
-        `PAUSE_AGAIN_NS`.
-        """
+        """Resumes the paused writes, and postpones the last step by `PAUSE_AGAIN_NS`."""
         self._gate.blocks_all, self._compared = False, None
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
         self._next_pause_ns = self._clock.monotonic_ns() + PAUSE_AGAIN_NS
@@ -331,9 +327,7 @@ class ShardCopy:
         self._context.send(child, self._unconfirmed[child], partial(self._on_imported, child))
 
     def _on_imported(self, child: ShardId, outcome: Result | RaftCacheError) -> None:
-        """Handles the response of the new shard `child` to a batch of records. The copy continues once both new shards
-        have stored their batches. A refused batch or a wrong checksum fails the copy, and other errors cause a retry.
-        """
+        """Handles a child's response. A refused batch or a wrong checksum fails the copy; other errors cause a retry."""
         if self._gate.is_removed:
             return
         if isinstance(outcome, PreconditionFailed):

@@ -104,9 +104,7 @@ class SplitPointFinder:
         return {} if replica is None else replica.slot_sampler.samples()
 
     def on_points_request(self, _: NodeId, shard: ShardId, respond: Callable[[SplitPoints | None], None]) -> None:
-        """Collects the samples of the shard's replicas, and responds with its split points. A replica that does not
-        respond is left out. It serves the RPC `SPLIT_POINTS`.
-        """
+        """Serves `SPLIT_POINTS`, from the samples of those of the shard's replicas that respond."""
 
         def on_samples(outcomes: dict[NodeId, dict[int, int] | RaftCacheError]) -> None:
             samples: Counter[int] = Counter()

@@ -136,11 +136,7 @@ class Splitter:
             self._context.ready_queue.add(replica)
 
     def _step(self, replica: Replica, split: Split) -> None:
-        """Advances `split` at this node's `replica` of the shard that is being split.
-
-        The leader copies the records, aborts the split, or opens the two new shards. Once the split has closed the
-        shard, leader and followers alike make their node route its slots to the new shards.
-        """
+        """Advances `split` at a replica of its parent. A follower only updates the routes once the parent is closed."""
         machine = replica.machine
         assert machine is not None, f"replica {replica.replica_id} has no state"
         if not machine.is_open:
@@ -195,9 +191,7 @@ class Splitter:
     # --- After it has closed ------------------------------------------------------------------------------------------
 
     def _open_children(self, replica: Replica, machine: StateMachine) -> None:
-        """Tells all nodes that the shard is closed and opens its children. Once both are open, it gives them the slots in
-        the cluster metadata.
-        """
+        """Tells all nodes that the parent is closed, opens its children, and then records the split as finished."""
         env, shard, first_child = self._env, replica.shard, machine.ownership.split
         if (copy := self.copies.pop(shard, None)) is not None:
             env.observer.event("split_closed", shard=shard, job=copy.split.id, paused_ms=copy.paused_ms)
@@ -216,9 +210,7 @@ class Splitter:
     def _on_opened(
         self, shard: ShardId, first_child: ShardId, opening: Opening, child: ShardId, outcome: Result | RaftCacheError
     ) -> None:
-        """Handles the response to the command that opens `child`, a new shard of the split of `shard`. An error is
-        ignored. Once both new shards are open, it marks the split as finished in the cluster metadata.
-        """
+        """Notes that `child` has opened, unless that failed. Once both have, it records the split as finished."""
         if not isinstance(outcome, RaftCacheError) and child not in opening.opened:
             opening.opened.add(child)
             if len(opening.opened) == 2:
@@ -233,8 +225,7 @@ class Splitter:
         record: Callable[..., ClusterMetadata],
         on_recorded: Callable[[], None] = lambda: None,
     ) -> None:
-        """Writes the progress or the end of the split of `shard` to the cluster metadata. `record` computes the new
-        metadata from the old, and `on_recorded` is called once the update has succeeded.
+        """Applies `record` to the cluster metadata, and calls `on_recorded` if that succeeds.
 
         It does nothing while an earlier update for `shard` is in flight. A failed update is not retried here, so the
         caller must call again.
