@@ -36,9 +36,7 @@ another replica.
 COPY_NS: Final = 60_000 * MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 COPY_NS_PER_BYTE: Final = 1_000
-"""The time that each byte of state adds to the timeout for a copy: a second per megabyte, a sixteenth of the usual
-rate.
-"""
+"""The time that each byte of state adds to that timeout: a second per megabyte, a sixteenth of the usual rate."""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,9 +74,7 @@ class BackupCopies:
         self._copy_due_ns = 0
 
     def tick(self) -> None:
-        """Looks after the temporary copies of shard states that backups read: frees those of backups that have gone
-        silent, fails copies if the disk is full or stuck, and begins the next requested copy.
-        """
+        """Frees the copies of idle backups, fails copies if the disk is full or stuck, and begins the next one."""
         for backup, heard_ns in list(self._last_request_ns.items()):
             if self._clock.monotonic_ns() - heard_ns > KEEP_NS:
                 self._release(backup)
@@ -92,14 +88,12 @@ class BackupCopies:
         self._begin_next_copy()
 
     def close(self) -> None:
-        """Frees all temporary copies of shard states that this node holds for backups."""
+        """Frees the copies of all backups."""
         for backup in list(self._last_request_ns):
             self._release(backup)
 
     def notices(self) -> list[str]:
-        """Returns a notice for `raftcache status` if an unfinished backup holds copies on this node; otherwise an empty
-        list.
-        """
+        """Returns a notice for `raftcache status` if an unfinished backup holds copies on this node."""
         shards = ", ".join([str(shard) for shard in sorted({shard for _, shard in self._held})])
         return [f"an unfinished backup holds copies of the shards {shards} on its disk"] if shards else []
 
@@ -162,9 +156,7 @@ class BackupCopies:
     # --- Copying ------------------------------------------------------------------------------------------------------
 
     def _begin_next_copy(self) -> None:
-        """Begins the first copy of a shard's state that a backup waits for and whose replica has applied far enough,
-        unless one is being made. Copies that cannot be made are failed.
-        """
+        """Begins the first pending copy whose replica has caught up, unless one is being made. Impossible ones fail."""
         for held in self._held.values():
             if self._copying is not None or held.outcome is not None:
                 continue
@@ -184,9 +176,7 @@ class BackupCopies:
                 self._fail(held, "its replica here lags behind the leader")
 
     def _on_flushed(self, held: HeldCopy) -> None:
-        """Starts to copy a replica's state for a backup, now that it has been flushed to disk. If the flush failed or
-        lacks entries that the backup needs, a later tick tries again.
-        """
+        """Starts to copy the flushed state, if it includes `index_min`."""
         machine = held.replica.machine
         flushed = machine.write_back.flushed if machine is not None and self._registry.has_state(held.replica) else None
         if flushed is None or flushed.index < held.index_min:
@@ -199,9 +189,7 @@ class BackupCopies:
         )
 
     def _on_copied(self, held: HeldCopy, index: int, outcome: BackupCopy | str) -> None:
-        """Handles the end of copying a shard's state, as of the log index `index`, for a backup. `outcome` is the copy,
-        which is kept if it is still wanted, or the reason why it failed. The next copy then begins.
-        """
+        """Keeps a finished copy if it is still wanted, and begins the next. A string `outcome` says why it failed."""
         self._copying = None
         if isinstance(outcome, str):
             self._fail(held, outcome)
@@ -213,9 +201,7 @@ class BackupCopies:
         self._begin_next_copy()
 
     def _fail(self, held: HeldCopy, reason: str) -> RaftCacheError:
-        """Marks the copy of a shard for a backup as failed, and frees its file. Returns the error that requests for it
-        will get.
-        """
+        """Marks a copy as failed, and frees its file. Returns the error that requests for it will get."""
         if isinstance(held.outcome, RaftCacheError):
             return held.outcome
         if held.outcome is not None:
@@ -225,7 +211,7 @@ class BackupCopies:
         return refusal
 
     def _spare_disk_bytes(self) -> int:
-        """Returns the disk space that temporary copies for backups may still take; it is negative if they must be
-        dropped. It leaves twice `disk_free_bytes_min` free, so that they give way well before the node refuses writes.
+        """Returns the disk space that copies may still take; it is negative if they must be dropped. It leaves twice
+        `disk_free_bytes_min` free, so that they give way well before the node refuses writes.
         """
         return self._env.disk_free() - 2 * self._env.settings.storage.disk_free_bytes_min

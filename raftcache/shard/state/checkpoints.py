@@ -67,9 +67,7 @@ writes up to a tenth of that for its own records.
 
 
 class Checkpointer:
-    """Takes the checkpoints of this node's replicas, one at a time and the most urgent first, and compacts their logs
-    afterwards. A checkpoint is the durable state to which a replica returns after a crash.
-    """
+    """Takes the checkpoints of this node's replicas, the most urgent first, and compacts their logs afterwards."""
 
     def __init__(
         self,
@@ -101,9 +99,7 @@ class Checkpointer:
         by then.
         """
         self._requested: dict[ReplicaId, None] = {}
-        """The replicas whose checkpoint is damaged or pins space on a full disk. They go before any that is
-        merely due.
-        """
+        """The replicas whose checkpoint is damaged or pins space on a full disk. They go before those merely due."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -116,10 +112,7 @@ class Checkpointer:
         return self._running != NO_REPLICA
 
     def tick(self) -> None:
-        """Compacts a write-ahead log that exceeds its limit, and starts the most urgent checkpoint if none is running.
-
-        It also syncs a database that has many unsynced pages, in the background.
-        """
+        """Compacts a log that exceeds its limit, and starts the next checkpoint and database sync if they are due."""
         pinning = self._oldest_segment_owner()
         if pinning is not None:
             self._compact(pinning)
@@ -211,50 +204,37 @@ class Checkpointer:
         ) / (1 - replica.replica_id % 3 / 8)
 
     def _may_begin(self, replica: Replica) -> bool:
-        """Returns whether the replica can take a checkpoint now: it runs, has a state machine, and is not
-        backing off after a failed one.
-        """
+        """Returns whether the replica runs, has a state machine, and is not backing off after a failed checkpoint."""
         due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
         return due and replica.machine is not None and not replica.stopped
 
     def _log_exceeds_limit(self) -> bool:
-        """Returns whether the write-ahead log exceeds `log_bytes_max`, not counting segments that can already be
-        deleted.
-        """
+        """Returns whether the log exceeds `log_bytes_max`, not counting segments that can already be deleted."""
         wal, bytes_max = self._wal, self._settings.storage.log_bytes_max
         return wal.log_bytes > bytes_max and wal.bytes_needed() > bytes_max
 
     def _oldest_segment_owner(self) -> Replica | None:
-        """Returns the replica whose entries keep the oldest log segment from being deleted, or None if the log is
-        within its limit.
-        """
+        """Returns the replica that holds the oldest log segment, or None if the log is within its limit."""
         if not self._log_exceeds_limit():
             return None
         pinning = self._wal.pinned_by()
         return None if pinning is None else self._replicas.get(pinning)
 
     def _log_share_bytes(self, part: int) -> int:
-        """Returns one replica's equal share of the size limit of the write-ahead log, which all replicas on this node
-        use together, divided by `part`.
-        """
+        """Returns one replica's equal share of `log_bytes_max`, divided by `part`."""
         return max(1, self._settings.storage.log_bytes_max // (part * max(1, len(self._replicas))))
 
     # --- Taking it ----------------------------------------------------------------------------------------------------
 
     def begin(self, replica: Replica) -> None:
-        """Begins a checkpoint of the replica, by flushing its state machine to its database; the sync follows.
-
-        It does nothing if the disk is nearly full.
-        """
+        """Begins a checkpoint of the replica by flushing its state, unless the disk is nearly full."""
         if is_disk_starved(self._env):
             return
         self._set_running(replica.replica_id)
         self._flusher.flush(replica, partial(self._on_flushed, replica))
 
     def _on_flushed(self, replica: Replica) -> None:
-        """Makes the replica's state, which has just been flushed to its database, the next checkpoint, unless the flush
-        failed or the replica has stopped.
-        """
+        """Makes the flushed state the next checkpoint, unless the flush failed or the replica has stopped."""
         if (
             replica.machine is None
             or replica.machine.write_back.flushed is None
@@ -275,9 +255,7 @@ class Checkpointer:
             self._lifecycle.on_error(replica, error)
 
     def _on_checkpoint(self, replica: Replica, error: RaftCacheError | None) -> None:
-        """Handles the end of a replica's checkpoint: compacts the log if it is durable, or retries later after
-        `error`.
-        """
+        """Compacts the log behind a durable checkpoint, or schedules a retry after `error`."""
         self._set_running(NO_REPLICA)
         if isinstance(error, SyncFailed):
             self._lifecycle.on_error(replica, error)
@@ -318,18 +296,14 @@ class Checkpointer:
             self._syncing = self._log.checkpoint_running = True
 
     def _on_synced(self, replica: Replica, error: RaftCacheError | None) -> None:
-        """Handles the end of a sync of the replica's database between two checkpoints. A failed sync ends the
-        process.
-        """
+        """Handles the end of a sync between two checkpoints. A failed sync ends the process."""
         self._syncing = False
         self._log.checkpoint_running = self.running
         if isinstance(error, SyncFailed):
             self._lifecycle.on_error(replica, error)
 
     def _set_running(self, replica_id: ReplicaId) -> None:
-        """Records which replica is taking a checkpoint, or `NO_REPLICA` for none. It tells the log writer too, which
-        keeps its syncs off the event loop meanwhile, because they may be slow.
-        """
+        """Records which replica takes a checkpoint, and tells the log writer, whose syncs may be slow meanwhile."""
         self._running = replica_id
         self._log.checkpoint_running = self.running or self._syncing
 
@@ -370,9 +344,7 @@ class Checkpointer:
         )
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
-        """Returns whether a new checkpoint would allow more of the replica's log to be compacted than the
-        present one.
-        """
+        """Returns whether a new checkpoint would allow more of the replica's log to be compacted."""
         return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < self._needed_after(replica)
 
 

@@ -60,9 +60,7 @@ class StateCompactor:
             self._requested.add(replica.replica_id)
 
     def indexes_needed(self, replica: Replica) -> list[Index]:
-        """Returns a list with the log index of the replica's state that is being compacted, or an empty list if none
-        is. The log must keep the entries after that index.
-        """
+        """Returns the index after which a running compaction needs the replica's log, as a list of at most one."""
         return [self._index] if replica is self._replica else []
 
     def on_log_compacted(self, replica: Replica, index: Index) -> None:
@@ -71,9 +69,7 @@ class StateCompactor:
             self._end()
 
     def tick(self) -> None:
-        """Begins the next compaction if one is due, or switches a replica to its finished copy once it has no pending
-        requests. A leader first transfers its leadership if there are other voters.
-        """
+        """Begins the next compaction if one is due, or switches a replica to its finished copy when it can."""
         replica, snapshot, due = self._replica, self._snapshot, self._env.timers.is_due(BEGIN_EVERY_TICKS)
         if replica is None:
             if due and (waiting := self._requested or self._due):
@@ -101,9 +97,7 @@ class StateCompactor:
             self._lifecycle.on_error(replica, error)
 
     def _on_copied(self, replica: Replica, result: SnapshotFile | RaftCacheError) -> None:
-        """Keeps the finished copy of the replica's checkpoint for the switch, or handles the error that
-        prevented it.
-        """
+        """Keeps the finished copy for the switch, or handles the error that prevented it."""
         if isinstance(result, SnapshotFile):
             if replica is self._replica and result.meta.index == self._index and self._snapshot is None:
                 self._snapshot = result

@@ -25,9 +25,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.write_back import STORE_RECORDS
 
 CHECK_SPACE_EVERY_TICKS = 10
-"""The ticks between two checks of each active state's free space. A state is also checked after its memtable was
-written.
-"""
+"""The ticks between two checks of each active state's free space. It is also checked after a memtable is written."""
 RECOUNT_EVERY_TICKS = 50
 """The ticks between two recounts of all memtables while some replicas are quiesced. The running total drifts when
 states are replaced or removed.
@@ -103,9 +101,8 @@ class Flusher:
         self._scheduled = False
 
     def tick(self) -> None:
-        """Does the periodic work on the replicas' state machines: checks their free space, builds a bit more of their
-        in-memory indexes after a start, and continues writing memtables to LMDB. It takes a few milliseconds at most,
-        however many shards there are.
+        """Checks the free space of the states, extends their in-memory indexes, and continues writing memtables. It
+        takes a few milliseconds at most, however many shards there are.
         """
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         checksums_left_ns, now_ns = CHECKSUMS_NS_PER_TICK, self._env.clock.monotonic_ns
@@ -170,16 +167,14 @@ class Flusher:
             self._begin(replica, machine.write_back.begin_storing if machine.mid_entry else machine.begin_flush)
 
     def close(self) -> None:
-        """Stops writing memtables to LMDB in the background, and forgets the callbacks that wait for that. The caller
-        then flushes each state machine in one piece.
-        """
+        """Stops writing slices, and forgets the callbacks. The caller then flushes each state machine in one piece."""
         self._storing.clear()
         self._flush_callbacks.clear()
 
     # --- Slices -------------------------------------------------------------------------------------------------------
 
     def _with_largest_memtable(self) -> Replica:
-        """Returns the running replica whose memtable (its writes that are not in LMDB yet) takes the most memory."""
+        """Returns the running replica whose memtable takes the most memory."""
         states = [each for each in self._replicas.values() if each.machine is not None and not each.stopped]
         return max(states, key=lambda each: each.machine.write_back.unstored_bytes if each.machine is not None else 0)
 
@@ -189,9 +184,7 @@ class Flusher:
             self._begin(replica, replica.machine.write_back.begin_storing)
 
     def _begin(self, replica: Replica, begin: Callable[[], None]) -> None:
-        """Queues the replica to have its memtable written to LMDB, and calls `begin`, which freezes that memtable. An
-        error in `begin` affects only that replica, and is not raised.
-        """
+        """Queues the replica, and calls `begin` to freeze its memtable. An error affects only that replica."""
         self._storing[replica.replica_id] = replica
         try:
             begin()
@@ -200,9 +193,7 @@ class Flusher:
         self._schedule_slice()
 
     def _schedule_slice(self) -> None:
-        """Schedules the next short write of a queued memtable to LMDB on the event loop, unless one is scheduled
-        already, nothing is queued, or the disk is nearly full.
-        """
+        """Schedules the next slice, unless one is scheduled already, nothing is queued, or the disk is nearly full."""
         if not self._storing or is_disk_starved(self._env):
             # Forget the backlog: writing it later, all at once, would block the event loop.
             self._owed_bytes = 0
@@ -269,9 +260,7 @@ class Flusher:
                 self._store(largest)
 
     def _end(self, replica: Replica) -> None:
-        """Removes the replica from the queue of memtables to write to LMDB, because its write has ended or it has
-        stopped, and calls the callbacks that wait for its flush.
-        """
+        """Removes the replica from the queue, and calls the callbacks that wait for its flush."""
         replica.pause_between_entries(False)
         self._storing.pop(replica.replica_id, None)
         for then in self._flush_callbacks.pop(replica.replica_id, []):

@@ -39,7 +39,7 @@ RETRY_TICKS = 50
 
 @dataclass(slots=True, eq=False)
 class _OutgoingSnapshot:
-    """The copy of one replica's checkpoint that is being made, is being sent, or is kept for a retry."""
+    """One replica's snapshot that is being made, is being sent, or is kept for a retry."""
 
     replica: Replica
     index: Index
@@ -53,9 +53,7 @@ class _OutgoingSnapshot:
 
 
 class SnapshotTransfers:
-    """Sends copies of this node's checkpoints to followers that need a snapshot, and receives, verifies and installs
-    snapshots from leaders.
-    """
+    """Sends snapshots to the followers that need one, and receives, verifies and installs those from leaders."""
 
     def __init__(
         self,
@@ -66,9 +64,7 @@ class SnapshotTransfers:
         *,
         on_messages: Callable[[NodeId, list[tuple[ShardId, Message]]], None],
     ) -> None:
-        """Creates the node's sender and receiver of Raft snapshots. `on_messages` delivers Raft messages to their
-        replicas; the `InstallSnapshot` of a received snapshot goes through it once its file is verified.
-        """
+        """`on_messages` delivers the `InstallSnapshot` of a received snapshot to its replica."""
         self._env = env
         self._observer = env.observer
         self._registry = registry
@@ -76,7 +72,7 @@ class SnapshotTransfers:
         self._on_messages = on_messages
         self._lifecycle = lifecycle
         self._outgoing: dict[ReplicaId, _OutgoingSnapshot] = {}
-        """The copy of its checkpoint that each replica here has made, or is making, for its followers."""
+        """The snapshot that each replica here has made, or is making, for its followers."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint could not be copied does not try again."""
         self._failures: dict[ShardId, tuple[str, type[RaftCacheError], int]] = {}
@@ -102,9 +98,7 @@ class SnapshotTransfers:
         self._failures[shard] = message, type(error), self._env.timers.now
 
     def drop_unused(self) -> None:
-        """Deletes the copies of checkpoints that no follower has asked for in the last `KEEP_TICKS`, and forgets
-        the failures from before then.
-        """
+        """Deletes the snapshots that were unused for `KEEP_TICKS`, and forgets the failures from before then."""
         oldest_tick = self._env.timers.now - KEEP_TICKS
         self._failures = {shard: failure for shard, failure in self._failures.items() if failure[2] > oldest_tick}
         self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
@@ -113,7 +107,7 @@ class SnapshotTransfers:
                 self._drop(outgoing)
 
     def close(self) -> None:
-        """Makes sure that no further transfer starts. The next start deletes the copies that are left."""
+        """Makes sure that no further transfer starts. The next start deletes the snapshots that are left."""
         self._closed = True
 
     def install(self, replica: Replica, ready: Ready) -> None:
@@ -135,8 +129,8 @@ class SnapshotTransfers:
     # --- Out -----------------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Sends a copy of the replica's checkpoint to the follower that `message` names, after making one if there is
-        none, and reports success or failure to the Raft core.
+        """Sends a snapshot to the follower that `message` names, after making one if there is none, and reports success
+        or failure to the Raft core.
 
         Raises: `StateLost`.
         """
@@ -163,16 +157,15 @@ class SnapshotTransfers:
             self._transfer(outgoing, outgoing.file, message)
 
     def _is_usable(self, outgoing: _OutgoingSnapshot) -> bool:
-        """Returns whether a kept copy is intact, and its replica still runs and has the log entries that follow it."""
+        """Returns whether a kept snapshot is intact, and its replica is current and has the entries that follow it."""
         replica = outgoing.replica
         current = self._registry.replicas.get(replica.replica_id) is replica
         intact = outgoing.file is not None and not outgoing.file.damage
         return current and intact and outgoing.index >= replica.log.start_index
 
     def _on_copied(self, outgoing: _OutgoingSnapshot, result: SnapshotFile | RaftCacheError) -> None:
-        """Sends the finished copy of a checkpoint to the followers that wait for it, or tells Raft that it has failed.
-
-        If the copy has revealed damage, the replica is rebuilt, which verifies its checkpoint.
+        """Sends a finished snapshot to the followers that wait for it, or tells Raft that it has failed. If making it
+        has revealed damage, the replica is rebuilt, which verifies its checkpoint.
         """
         if self._closed:
             return
@@ -194,7 +187,7 @@ class SnapshotTransfers:
             self._report(outgoing, to, ok=False)
 
     def _transfer(self, outgoing: _OutgoingSnapshot, file: SnapshotFile, message: InstallSnapshot) -> None:
-        """Starts to stream the finished copy `file` to the follower that `message` names."""
+        """Starts to stream `file` to the follower that `message` names."""
         shard, node = outgoing.replica.shard, self._registry.node_of(message.to)
         try:
             if node is None:
@@ -225,9 +218,7 @@ class SnapshotTransfers:
         return max(BYTES_PER_SECOND_MIN, limit // sum(len(each.receiving_nodes()) for each in metadata.shards.values()))
 
     def _on_sent(self, outgoing: _OutgoingSnapshot, to: ReplicaId, reader: SnapshotReader, ok: bool) -> None:
-        """Handles the end of sending a snapshot to the follower `to`: emits `snapshot_sent`, and tells the Raft core
-        whether it arrived (`ok`). A copy that has arrived is deleted, unless another follower is receiving it.
-        """
+        """Reports the end of a transfer. A snapshot that has arrived is deleted, unless another follower needs it."""
         reader.close()
         self.sent += ok
         self._observer.event("snapshot_sent", shard=outgoing.replica.shard, to=to, index=outgoing.index, ok=ok)
@@ -246,7 +237,7 @@ class SnapshotTransfers:
             self._ready_queue.add(current)
 
     def _drop(self, outgoing: _OutgoingSnapshot) -> None:
-        """Forgets the copy of a replica's checkpoint, and deletes its file in the background."""
+        """Forgets a snapshot, and deletes its file in the background."""
         del self._outgoing[outgoing.replica.replica_id]
         if outgoing.file is not None and not self._closed:
             outgoing.file.discard()
@@ -321,9 +312,7 @@ class IncomingSnapshot:
         self._incoming = incoming
 
     def add(self, chunk: bytes) -> None:
-        """Writes the next chunk of the snapshot. Raises: `RaftCacheError` if that fails; the transport then aborts the
-        transfer.
-        """
+        """Writes the next chunk. Raises: `RaftCacheError` if that fails; the transport then aborts the transfer."""
         try:
             self._incoming.add(chunk)
         except RaftCacheError as error:
@@ -331,9 +320,7 @@ class IncomingSnapshot:
             raise
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Returns whether the transfer should pause because too many received bytes of the snapshot are not on disk
-        yet. If so, `resume` is called when it may go on.
-        """
+        """Returns whether the transfer should pause for the disk. If so, `resume` is called when it may go on."""
         return self._incoming.is_behind(resume)
 
     def finish(self, done: Callable[[bool], None]) -> None:
