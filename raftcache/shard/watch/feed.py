@@ -31,9 +31,7 @@ WATCHER_COST: Final = 64
 
 
 class ShardFeed:
-    """Reads the changes of one shard, from the local history or from another node, and delivers them to this node's
-    watchers. It exists while the shard has watchers here.
-    """
+    """Delivers the changes of one shard to this node's watchers. It exists while the shard has watchers here."""
 
     def __init__(
         self,
@@ -44,10 +42,7 @@ class ShardFeed:
         fetcher: HistoryFetcher,
         wake: Callable[["ShardFeed"], None],
     ) -> None:
-        """Creates the feed that delivers the key changes of `shard`, which owns the slots `ranges`, to this node's
-        watchers. It reads them from the local `histories`, or from other nodes through `fetcher`. It calls `wake(feed)`
-        to have its `work` scheduled.
-        """
+        """`ranges` are the shard's slots. The feed calls `wake(feed)` to have its `work` scheduled."""
         self.shard = shard
         self.ranges = ranges
         self.watchers: dict[Watcher, None] = {}
@@ -68,7 +63,7 @@ class ShardFeed:
         self._caught_up_ns = clock.monotonic_ns()
         """The last time at which the feed's source of changes was known to have all committed writes."""
         self._cohorts: dict[int, CursorCohort] = {}
-        """The groups of cursors that advance together, by the revision that they have reached."""
+        """The cohorts, by the revision that they have reached."""
         self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
         """The pages requested from other nodes, by the revision that they follow: the page, an error, or None while the
         request is in flight, or is to be repeated.
@@ -77,9 +72,8 @@ class ShardFeed:
         """The revisions in `_fetches` whose request no replica could serve. The next tick repeats them."""
 
     def tick(self, now_ns: int) -> bool:
-        """Lets failed fetches of the shard's changes from other nodes be retried, and schedules delivery to the
-        watchers. Returns False if the replica that supplies the changes has not been caught up with a leader for an
-        election timeout, so that watchers may be missing some.
+        """Lets failed fetches be retried, and schedules delivery. Returns False if the source of changes has not been
+        caught up with a leader for an election timeout, so that watchers may be missing some.
         """
         if self._histories.current(self.shard) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
@@ -93,8 +87,7 @@ class ShardFeed:
         return now_ns - self._caught_up_ns <= self._histories.silence_ns
 
     def work(self, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
-        """Delivers the shard's key changes to its watchers until there are no more, in small steps. It yields the cost
-        of each, so that the caller can limit the work per event-loop iteration. It calls `end` for watchers whose
+        """Delivers changes until there are no more, and yields the cost of each step. It calls `end` for watchers whose
         changes are no longer kept, or cannot be fetched.
         """
         while True:
@@ -119,10 +112,7 @@ class ShardFeed:
                         yield WATCHER_COST
 
     def _ready_pages(self) -> dict[int, HistoryPage | RaftCacheError]:
-        """Returns the pages of key changes that can be delivered to watchers now, each under the revision that it
-        follows; an error stands for changes that cannot be had. It starts to fetch pages that this node
-        lacks from other nodes.
-        """
+        """Returns the pages, or errors, that are ready, by the revision that they follow. It fetches missing ones."""
         found: dict[int, HistoryPage | RaftCacheError] = {}
         history = self._histories.current(self.shard)
         if history is not None:
@@ -140,9 +130,7 @@ class ShardFeed:
         return found
 
     def _fetch(self, after: int) -> None:
-        """Requests the shard's key changes after the revision `after` from other nodes, and schedules their delivery to
-        watchers when they arrive.
-        """
+        """Requests the changes after the revision `after` from other nodes, and wakes the feed when they arrive."""
 
         def done(response: HistoryPage | RaftCacheError | None, age_ns: int) -> None:
             self._fetches[after] = response
@@ -159,10 +147,7 @@ class ShardFeed:
         self._fetcher.fetch(self.shard, self.ranges, after, done)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
-        """Sends a page of key changes to the watchers that have been served up to a revision within it and whose
-        filters match, and advances all watchers at such a revision to the page's end. It yields the cost of each step,
-        so that the caller can limit the work.
-        """
+        """Sends `page` to the cohorts whose revision lies in it, and advances them to its end."""
         for revision in [revision for revision in self._cohorts if page.after <= revision < page.through]:
             cohort = self._cohorts.pop(revision)
             for groups, changes in cohort.group_by_prefix(page.changes):
@@ -180,9 +165,7 @@ class ShardFeed:
             yield WATCHER_COST + len(page.changes)
 
     def _send_events(self, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
-        """Sends events to the watcher of `cursor`, and records that it has been served up to the revision `through` in
-        this shard. If its receiver is full, the cursor is paused instead, and catches up later.
-        """
+        """Sends `events` and advances `cursor` to `through`, or pauses the cursor if its sink is full."""
         watcher = cursor.watcher
         if not watcher.sink.accepts_events():
             cursor.leave_cohort()
@@ -194,9 +177,7 @@ class ShardFeed:
             watcher.sink.changed(events, watcher.position())
 
     def _merge(self, cohort: CursorCohort) -> None:
-        """Stores a cohort (a group of watchers that have been served up to the same revision) under its new revision.
-        If another cohort is there already, the two become one.
-        """
+        """Stores a cohort under its new revision, and merges it with one that is there already."""
         other = self._cohorts.get(cohort.revision)
         if other is not None:
             if other.size > cohort.size:

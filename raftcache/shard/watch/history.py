@@ -29,9 +29,7 @@ from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
 from raftcache.statemachine.tables.meta import ShardPhase
 
 CHANGE_OVERHEAD_BYTES: Final = 200
-"""The memory that a change takes besides its key and records: six list items, the headers of three `bytes`, and an
-`int`.
-"""
+"""The memory that a change takes besides its key and records: six list items, three `bytes` headers and an `int`."""
 CHUNK_BYTES: Final = 64 << 10
 """The size of the chunks in which a history is stored, and dropped."""
 PAGE_BYTES: Final = 128 << 10
@@ -99,8 +97,7 @@ class WatchHistory:
         return max(self._revision, ownership.first_revision)
 
     def add(self, changes: ChangeList) -> int:
-        """Appends key changes that the replica has just applied to the history from which watchers are served, and
-        returns by how many bytes it grew.
+        """Appends newly applied changes, and returns by how many bytes the history grew.
 
         If the changes lack the keys' previous records, which watchers need, the history is cleared instead, and the
         result is zero or negative.
@@ -172,7 +169,7 @@ class WatchHistory:
 
 
 class WatchHistories:
-    """The watch histories (recent changes) of all replicas on this node, which share one memory limit."""
+    """The histories of all replicas on this node, which share one memory limit."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         settings = env.settings
@@ -189,9 +186,8 @@ class WatchHistories:
         self._by_shard: dict[ShardId, WatchHistory] = {}
 
     def track(self, replica: Replica) -> None:
-        """Makes sure that the replica's key changes are recorded for watchers. It starts a new history if the replica
-        has a new state machine, or if a restore from a backup has raised its revision. It must be called before the
-        replica applies entries.
+        """Starts a new history if the replica has a new state machine, or if a restore has raised its revision. It must
+        be called before the replica applies entries.
         """
         shard, machine = replica.shard, replica.machine
         known = self._by_shard.get(shard)
@@ -201,9 +197,7 @@ class WatchHistories:
             self._begin(shard, machine)
 
     def _begin(self, shard: ShardId, machine: StateMachine) -> None:
-        """Replaces the shard's history of key changes with an empty one, and subscribes it to the changes that
-        `machine` applies from now on.
-        """
+        """Replaces the shard's history with an empty one that records the changes of `machine` from now on."""
         self._forget(shard)
         history = self._by_shard[shard] = WatchHistory(machine)
 
@@ -215,18 +209,15 @@ class WatchHistories:
         machine.subscribe(on_changes)
 
     def current(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the shard's local history of key changes if watchers can rely on it to have the newest ones: a
-        replica runs here, its shard is open, and it has been caught up with a leader within an election timeout.
-        Otherwise it returns None.
+        """Returns the shard's history if it has the newest changes: a replica runs here, is open, and has been caught
+        up with a leader within an election timeout. Otherwise it returns None.
         """
         history = self.running(shard)
         is_current = history is not None and history.machine.is_open and self.age_ns(shard) <= self.silence_ns
         return history if is_current else None
 
     def running(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the history of key changes of the shard's replica that runs here, or None if there is none. The
-        replica may lag, and a split may be filling its shard or have closed it.
-        """
+        """Returns the history of the shard's running replica, which may lag, be filling or be closed; or else None."""
         replica = self._registry.local(shard)
         if replica is None or replica.stopped or replica.machine is None:
             return None
@@ -234,9 +225,7 @@ class WatchHistories:
         return self._by_shard.get(shard)
 
     def of(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the recent key changes that this node keeps for the shard's watchers, however far the local replica
-        lags, or None if it keeps none.
-        """
+        """Returns the shard's history, whatever the state of its replica, or None if there is none."""
         return self._by_shard.get(shard)
 
     def age_ns(self, shard: ShardId) -> int:
@@ -251,16 +240,14 @@ class WatchHistories:
             self.held_bytes -= max(self._by_shard.values(), key=lambda history: history.held_bytes).drop_oldest()
 
     def drop_stale(self) -> None:
-        """Frees the recent key changes that were kept for watchers from replicas that have since been removed or have a
-        new state machine.
-        """
+        """Frees the histories of replicas that have been removed or have a new state machine."""
         for shard, history in list(self._by_shard.items()):
             replica = self._registry.local(shard)
             if replica is None or replica.machine is not history.machine:
                 self._forget(shard)
 
     def _forget(self, shard: ShardId) -> None:
-        """Drops the shard's history of key changes, if it has one, and subtracts its size from the memory in use."""
+        """Drops the shard's history, if it has one."""
         if shard in self._by_shard:
             self.held_bytes -= self._by_shard.pop(shard).held_bytes
 
@@ -271,7 +258,5 @@ def change_bytes(change: Change) -> int:
 
 
 def _bytes_of(changes: ChangeList) -> int:
-    """Returns the approximate bytes of memory that `changes` take in a watch history: their keys and records, plus a
-    fixed overhead for each.
-    """
+    """Returns the approximate bytes of memory that `changes` take in a history."""
     return changes.data_bytes + CHANGE_OVERHEAD_BYTES * len(changes.keys)

@@ -66,7 +66,7 @@ class _PageFetch:
     after: int
     done: OnPage
     source: ShardId
-    """The shard whose replicas are asked: `shard`, or one from which it descends by splits."""
+    """The shard whose replicas are asked: `shard`, or one of its ancestors."""
     nodes: list[NodeId]
     """The nodes that are still to be tried, in order. The first one is being used."""
     compacted: bool = False
@@ -78,9 +78,7 @@ class _PageFetch:
 
 
 class HistoryFetcher:
-    """Fetches a shard's recent changes from other nodes for this node's watchers, and serves such requests from the
-    local histories.
-    """
+    """Fetches pages of history from other nodes, and serves their requests from the local histories."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
         self._settings, self._network, self._clock = env.settings, env.network, env.clock
@@ -98,9 +96,7 @@ class HistoryFetcher:
         """For each shard, the tick until which the local replica announces commits at once."""
 
     def tick(self) -> None:
-        """Responds to the other nodes' long polls for key changes, even if there are none. It also stops a leader from
-        announcing each commit at once when no follower with watchers has asked for that lately.
-        """
+        """Responds to all waiting requests, and stops announcing commits at once where nobody has asked lately."""
         for shard in list(self._waiting):
             self.respond_to_waiting(shard)
         for shard, until in list(self._push_until_tick.items()):
@@ -109,18 +105,15 @@ class HistoryFetcher:
                 self._push_commits(shard, self._settings.push_commits)
 
     def forget_closed(self) -> None:
-        """Forgets, for each shard that a split has closed, when this node last asked the shard's leader to announce
-        commits without delay.
-        """
+        """Forgets the `PUSH_COMMITS` requests that were sent for shards which are now closed."""
         owners = self._registry.owners
         self._push_requested = {shard: each for shard, each in self._push_requested.items() if shard in owners}
 
     # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage) -> None:
-        """Requests the changes after the revision `after` from the other replicas of `shard`, which has the slots
-        `ranges`, one by one until one has them, and calls `done`. Changes from before the split that created the shard
-        come from the history of its parent.
+        """Fetches the changes after the revision `after` of `shard`, which has the slots `ranges`, and calls `done`. It
+        asks the replicas of the shard, or of an ancestor, one by one until one has them.
         """
         self._fetch_from(_PageFetch(shard, ranges, after, done, shard, []), shard)
 
@@ -148,9 +141,7 @@ class HistoryFetcher:
         self._request_piece(fetch)
 
     def _request_piece(self, fetch: _PageFetch) -> None:
-        """Requests the next piece of a page of key changes for watchers from the first node that is left to try, or
-        fails the fetch if there is none.
-        """
+        """Requests the next piece from the first node that is left to try, or fails the fetch if there is none."""
         if fetch.nodes:
             request = HistoryRequest(fetch.source, fetch.ranges, fetch.after, fetch.through, len(fetch.data))
             deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
@@ -163,9 +154,7 @@ class HistoryFetcher:
             fetch.done(None, 0)
 
     def _on_piece(self, fetch: _PageFetch, response: HistoryResponse | RaftCacheError) -> None:
-        """Handles another node's response with a piece of a page of key changes for watchers: completes the fetch, or
-        requests the next piece. If the node could not help, the fetch starts over with the next one.
-        """
+        """Completes the fetch or requests the next piece. If the node could not help, it starts over with the next."""
         if isinstance(response, HistoryPiece):
             fetch.through = response.through
             fetch.data += response.data
@@ -189,9 +178,7 @@ class HistoryFetcher:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_history_request(self, from_node: NodeId, request: HistoryRequest, respond: _OnPiece) -> None:
-        """Sends another node a piece of a shard's recent key changes for its watchers. If there are no new ones, it
-        waits for some, at most until the next tick. It serves the RPC `FETCH_HISTORY`.
-        """
+        """Serves `FETCH_HISTORY`."""
         self._respond(request, respond, may_wait=True)
 
     def respond_to_waiting(self, shard: ShardId) -> None:
@@ -201,10 +188,7 @@ class HistoryFetcher:
                 self._respond(request, respond, may_wait=False)
 
     def _respond(self, request: HistoryRequest, respond: _OnPiece, *, may_wait: bool) -> None:
-        """Responds to another node's request for a shard's key changes: with a piece of them, with `HistoryInParent` if
-        they are older than the shard, with `HistoryCompacted` if they are no longer kept, or with None if no replica
-        here is caught up. With `may_wait`, a request that finds no new changes is held back instead.
-        """
+        """Responds to `request`. With `may_wait`, one that finds no new changes is held back instead."""
         shard, history = request.shard, self._histories.running(request.shard)
         if history is None:
             respond(None)
@@ -233,9 +217,7 @@ class HistoryFetcher:
     # --- Commits without delay ----------------------------------------------------------------------------------------
 
     def request_commit_push(self, shard: ShardId) -> None:
-        """Asks the shard's leader to announce each commit at once, and not with the next heartbeat, because watchers
-        wait at this follower. Calls in quick succession send only one request.
-        """
+        """Asks the shard's leader to announce each commit at once. Calls in quick succession send only one request."""
         leader = self._registry.remote_leader(shard)
         told, at = self._push_requested.get(shard, (None, 0))
         if leader is not None and (leader != told or self._timers.now - at >= PUSH_COMMITS_TICKS // 3):
@@ -249,18 +231,13 @@ class HistoryFetcher:
         self._push_commits(shard, True)
 
     def _push_commits(self, shard: ShardId, push: bool) -> None:
-        """Sets whether this node's replica of the shard, as leader, tells its followers of each commit at once, so that
-        watchers there see changes without delay.
-        """
         replica = self._registry.local(shard)
         if replica is not None:
             replica.set_push_commits(push)
 
 
 def _compacted_error(fetch: _PageFetch) -> Compacted:
-    """Returns the error for watchers whose next changes no reachable replica keeps any more. It tells them to list the
-    keys again.
-    """
+    """Returns the error for watchers whose next changes no reachable replica keeps any more."""
     split = "" if fetch.source == fetch.shard else ", or its split was too long ago"
     return Compacted(
         f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes{split}): "
@@ -270,9 +247,7 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 
 
 def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
-    """Returns the error for a `fetch` of key changes from before a split, when no replica of the old shard responds.
-    The error tells the watcher to resume from its position, because the changes may still exist.
-    """
+    """Returns the error for a fetch from an ancestor that does not respond. Its changes may still exist."""
     return Unavailable(
         f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "
         "resume from the position, on any node",

@@ -59,8 +59,8 @@ a network.
 
 
 class WatchHub:
-    """Opens, serves and ends all watchers (clients' subscriptions to key changes) of this node. It runs their work in
-    small steps, within a budget for each event-loop iteration.
+    """Opens, serves and ends all watchers of this node. Its generators yield the cost of each step, so that their work
+    can be spread over turns.
     """
 
     def __init__(
@@ -74,9 +74,7 @@ class WatchHub:
         self.fetcher = HistoryFetcher(env, registry, self.histories)
         self.watchers: dict[Watcher, None] = {}
         self.too_slow = self.compacted = 0
-        """The number of watchers that were ended for reading too slowly, and (`compacted`) because their changes were
-        no longer kept.
-        """
+        """The numbers of watchers that were ended for reading too slowly, and because their changes were gone."""
         self._clock = env.clock
         self._observer = env.observer
         self._timeout_ns = env.settings.limits.leader_timeout_ns
@@ -138,16 +136,12 @@ class WatchHub:
         return watcher
 
     def resume(self, watcher: Watcher) -> None:
-        """Continues a watcher that was paused because its sink was full. The sink's owner calls it when the sink
-        accepts events again.
-        """
+        """Continues a paused watcher. The sink's owner calls it when the sink accepts events again."""
         while watcher.paused:
             self._join(watcher.paused.pop())
 
     def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
-        """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later event loop
-        iterations.
-        """
+        """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later turns."""
 
         def later() -> Iterator[int]:
             for watcher in watchers[AT_ONCE_MAX:]:
@@ -160,9 +154,7 @@ class WatchHub:
             self._queue_work(later())
 
     def end(self, watcher: Watcher, error: RaftCacheError | None = None) -> None:
-        """Ends a watcher, and gives its sink `error` and the position from which to resume. Calling it again does
-        nothing.
-        """
+        """Ends a watcher, and gives its sink `error` and the position from which to resume. It is idempotent."""
         if watcher.ended:
             return
         watcher.ended = True
@@ -180,9 +172,7 @@ class WatchHub:
         watcher.sink.ended(error, position)
 
     def _detach(self, cursor: WatchCursor) -> ShardFeed:
-        """Stops the delivery of its shard's changes to `cursor`, and returns the shard's feed. A feed without watchers
-        is dropped.
-        """
+        """Removes `cursor` from its feed, and returns the feed. A feed without watchers is dropped."""
         feed = self._feeds[cursor.shard]
         cursor.leave_cohort()
         feed.unconfirmed.pop(cursor, None)
@@ -192,18 +182,13 @@ class WatchHub:
         return feed
 
     def _on_sink_error(self, watcher: Watcher, error: Exception) -> None:
-        """Handles an exception, which is a bug, from the receiver of a watcher's events: reports it, and ends the
-        watcher as soon as the current step of work is over.
-        """
+        """Reports an exception of a sink, which is a bug, and queues the end of its watcher."""
         self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
         self._queue_work(
             self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log"))
         )
 
     def _end_all(self, watchers: list[Watcher], error: RaftCacheError) -> Iterator[int]:
-        """Ends each of `watchers` with `error`. It yields the cost of each, so that the caller can spread the work over
-        event-loop iterations.
-        """
         for watcher in watchers:
             self.end(watcher, error)
             yield WATCHER_COST
@@ -225,9 +210,7 @@ class WatchHub:
         raise _no_owner_error()
 
     def _feed_of(self, shard: ShardId) -> ShardFeed:
-        """Returns the `ShardFeed` that delivers the shard's key changes to this node's watchers, and creates it for the
-        first watcher.
-        """
+        """Returns the shard's feed, and creates it for the first watcher."""
         if shard not in self._feeds:
             ranges = self._registry.owners[shard]
             self._feeds[shard] = ShardFeed(shard, ranges, self._clock, self.histories, self.fetcher, self._wake)
@@ -235,9 +218,7 @@ class WatchHub:
         return self._feeds[shard]
 
     def _read_revision(self, feed: ShardFeed) -> None:
-        """Starts one linearizable read of the shard's current revision for all watchers that are about to start on it,
-        unless such a read is in flight. That revision is what "from now on" means for them.
-        """
+        """Starts one linearizable read of the shard's revision for all unconfirmed cursors, unless one is in flight."""
         if feed.confirming or not feed.unconfirmed:
             return
         cursors = list(feed.unconfirmed)
@@ -247,9 +228,8 @@ class WatchHub:
         self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
 
     def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
-        """Handles the `reply` to the read of a shard's current revision, for which the `cursors` of new watchers have
-        waited. It starts each watcher that now knows the revisions of all its shards, or ends the watchers if the read
-        failed. It yields the cost of each step, so that the caller can limit the work.
+        """Gives `cursors` the revision in `reply`, and starts each watcher that now knows those of all its shards. If
+        the read has failed, it ends the watchers.
         """
         result = reply.result
         if isinstance(result, WrongShard):
@@ -279,18 +259,14 @@ class WatchHub:
         self._read_revision(feed)
 
     def _create(self, watcher: Watcher) -> None:
-        """Starts a watcher that now knows the current revisions of all its shards: begins to deliver changes to it, and
-        tells its receiver the starting position.
-        """
+        """Starts a watcher whose cursors are all confirmed, and tells its sink the starting position."""
         for cursor in watcher.cursors:
             self._join(cursor)
         watcher.progress_due_ns = self._clock.monotonic_ns() + watcher.progress_ns
         watcher.sink.created(watcher.position())
 
     def _join(self, cursor: WatchCursor) -> None:
-        """Makes a new or paused watcher receive the changes of the cursor's shard, from the cursor's revision on, and
-        schedules their delivery.
-        """
+        """Schedules a new or paused cursor to join a cohort of its feed."""
         feed = self._feeds[cursor.shard]
         feed.joining.append(cursor)
         self._wake(feed)
@@ -305,9 +281,7 @@ class WatchHub:
                 self._queue_work(self._move_watchers(feed))
 
     def _move_watchers(self, feed: ShardFeed) -> Iterator[int]:
-        """Moves each watcher of a closed shard to the shards that own its slots now. It yields the cost of each, so that
-        the caller can limit the work.
-        """
+        """Moves each watcher of a closed shard to the shards that own its slots now."""
         for watcher in list(feed.watchers):
             for cursor in [each for each in watcher.cursors if each.shard == feed.shard]:
                 spans = self._by_owner(cursor.served_spans())
@@ -334,9 +308,7 @@ class WatchHub:
         return divided
 
     def _replace(self, old: WatchCursor, spans: dict[ShardId, list[RevisionSpan]]) -> None:
-        """Replaces a watcher's cursor `old`, whose shard a split has closed, with one cursor for each shard in `spans`.
-        The new cursors continue in the state of `old`: for example, they are paused if `old` was paused.
-        """
+        """Replaces the cursor of a closed shard with one for each shard in `spans`, in the same state, such as paused."""
         watcher, closed = old.watcher, self._detach(old)
         old.is_replaced = True
         cursors = [WatchCursor(watcher, shard, part, from_now=old.from_now) for shard, part in spans.items()]
@@ -364,9 +336,7 @@ class WatchHub:
     # --- Turns and ticks ----------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Delivers newly applied key changes to watchers, as far as the work budget of one event-loop iteration allows.
-        It then drops the oldest kept changes that exceed the memory limit.
-        """
+        """Delivers newly applied changes within the budget of one turn, and then trims the histories."""
         spent, budget = 0, COST_PER_TURN
         while self.histories.grown:
             shard, applied = self.histories.grown.popitem()
@@ -388,19 +358,14 @@ class WatchHub:
         self.histories.trim()
 
     def tick(self) -> None:
-        """Schedules the periodic check of all watchers, which tells them their current position if they asked for that,
-        and ends those that cannot be served or read too slowly.
-        """
+        """Runs the fetcher's timers, and schedules the periodic check of all watchers."""
         self.fetcher.tick()
         if self.watchers and not self._checking:
             self._checking = True
             self._queue_work(self._check_watchers())
 
     def _check_watchers(self) -> Iterator[int]:
-        """Ends the watchers that cannot be served any more or read too slowly, and tells the others their current
-        position if their interval for that has passed. It yields the cost of each step, so that the caller can limit
-        the work.
-        """
+        """Ends the watchers that cannot be served or read too slowly, and sends the progress marks that are due."""
         if self._registry.removed:
             removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
             yield from self._end_all(list(self.watchers), removed)
@@ -432,22 +397,18 @@ class WatchHub:
         self._checking = False
 
     def _queue_feed(self, feed: ShardFeed) -> None:
-        """Queues the delivery of one shard's key changes to its watchers, unless it is queued already."""
+        """Queues the feed's work, unless it is queued already."""
         if not feed.working:
             feed.working = True
             self._work.append(feed.work(self.end))
 
     def _wake(self, feed: ShardFeed) -> None:
-        """Queues the delivery of one shard's key changes to its watchers, and schedules the event-loop callback that
-        does it.
-        """
+        """Queues the feed's work, and schedules a turn."""
         self._queue_feed(feed)
         self._ready_queue.schedule_turn()
 
     def _queue_work(self, work: Iterator[int]) -> None:
-        """Queues a generator of work for watchers, and schedules the event-loop callback that runs it. The generator
-        yields the cost of each step, and may be spread over several iterations.
-        """
+        """Queues `work`, and schedules a turn."""
         self._work.append(work)
         self._ready_queue.schedule_turn()
 
@@ -458,9 +419,7 @@ def _no_owner_error() -> Unavailable:
 
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
-    """Returns the error that ends watchers when this node has had no contact with their shard's leader for an election
-    timeout, so that they may be missing changes.
-    """
+    """Returns the error for watchers that may be missing changes, because their shard's leader is silent."""
     return Unavailable(
         f"this node has had no contact with a leader of shard {shard} for an election timeout: resume from the position, on any node",
         metadata={"shard": str(shard)},

@@ -19,9 +19,6 @@ class SupervisedSink:
         self._failed = False
 
     def accepts_events(self) -> bool:
-        """Returns whether the wrapped receiver can take more watch events now. It is False once that receiver has
-        raised an exception.
-        """
         try:
             return not self._failed and self._sink.accepts_events()
         except Exception as error:  # noqa: BLE001 - the supervisor of sinks
@@ -29,25 +26,18 @@ class SupervisedSink:
             return False
 
     def created(self, position: str) -> None:
-        """Tells the wrapped receiver that its watch has started at `position`. An exception goes to `on_error`."""
         try:
             self._sink.created(position)
         except Exception as error:  # noqa: BLE001 - the supervisor of sinks
             self._fail(error)
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Passes key changes, and the position from which the watch can be resumed after them, to the wrapped receiver.
-        An exception goes to `on_error`.
-        """
         try:
             self._sink.changed(events, position)
         except Exception as error:  # noqa: BLE001 - the supervisor of sinks
             self._fail(error)
 
     def progressed(self, position: str) -> None:
-        """Tells the wrapped receiver that all changes up to `position` have been delivered, unless it has failed
-        before. An exception goes to `on_error`.
-        """
         try:
             if not self._failed:
                 self._sink.progressed(position)
@@ -55,9 +45,6 @@ class SupervisedSink:
             self._fail(error)
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Tells the wrapped receiver that its watch has ended, and from which `position` to resume; that is left empty
-        if the receiver has failed before. An exception goes to `on_error`.
-        """
         try:
             # After a failure the position may lie beyond events that the sink has lost, so nobody may resume from it.
             self._sink.ended(error, "" if self._failed else position)
@@ -65,8 +52,5 @@ class SupervisedSink:
             self._fail(raised)
 
     def _fail(self, error: Exception) -> None:
-        """Marks the wrapped receiver of watch events as failed because it raised `error`, and calls `on_error`, which
-        ends the watcher.
-        """
         self._failed = True
         self._on_error(error)

@@ -91,9 +91,7 @@ class WatchSink(Protocol):
         """Reports that the watch has started: every change after `position` will be delivered."""
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Delivers a batch of key changes to the watcher's client. `position` is the token from which the watch can be
-        resumed after them.
-        """
+        """Delivers a batch of changes."""
 
     def progressed(self, position: str) -> None:
         """Reports that all changes up to `position` have been delivered."""
@@ -104,9 +102,7 @@ class WatchSink(Protocol):
 
 
 class Watcher:
-    """One client's watch of a key or key range: its filter, the sink for its events, and one cursor for each shard that
-    may hold its keys.
-    """
+    """One client's watch: its filter, its sink, and one cursor for each shard that may hold its keys."""
 
     def __init__(self, selection: WatchFilter, sink: WatchSink, cluster: int, *, progress_ns: int) -> None:
         self.selection = selection
@@ -117,9 +113,7 @@ class Watcher:
         self.cluster = cluster
         self.cursors: list[WatchCursor] = []
         self.unconfirmed = 0
-        """The number of cursors that still wait for their shard's current revision. The watch starts when it reaches
-        0.
-        """
+        """The number of cursors that still wait for their shard's current revision. The watch starts at 0."""
         self.paused: list[WatchCursor] = []
         """The cursors that wait for the sink to accept events again."""
         self.paused_ns = 0
@@ -181,18 +175,14 @@ class WatchCursor:
         return WatchEvents(events.shard, changes)
 
     def leave_cohort(self) -> None:
-        """Takes the cursor out of its cohort (the watchers of a shard that advance together), so that it stays at its
-        current revision. That is done when its watcher pauses or ends.
-        """
+        """Takes the cursor out of its cohort, so that it stays at its current revision."""
         if self.cohort is not None:
             self.revision = self.current_revision()
             self.cohort.remove(self)
 
 
 class FilterGroup:
-    """The watchers of one shard that are at the same revision and have the same filter, and so share one list of
-    events. It holds their cursors.
-    """
+    """The cursors of one cohort that have the same filter, and so share one list of events."""
 
     def __init__(self, selection: WatchFilter) -> None:
         self.selection = selection
@@ -209,14 +199,10 @@ class CursorCohort:
         self.size = 0
         self._by_prefix: dict[bytes, dict[WatchFilter, FilterGroup]] = {}
         self._prefix_lengths: list[int] = []
-        """The lengths of all key prefixes that the cohort has ever had. A changed key is looked up once for each
-        length.
-        """
+        """The lengths of all prefixes that the cohort has ever had. A changed key is looked up once for each."""
 
     def add(self, cursor: WatchCursor) -> None:
-        """Adds a watcher's cursor to this group of cursors that advance together. It must have been served up to the
-        group's revision.
-        """
+        """Adds a cursor, which must have been served up to the cohort's revision."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         self._by_prefix.setdefault(prefix, {}).setdefault(selection, FilterGroup(selection)).cursors[cursor] = None
         if len(prefix) not in self._prefix_lengths:
@@ -225,9 +211,7 @@ class CursorCohort:
         self.size += 1
 
     def remove(self, cursor: WatchCursor) -> None:
-        """Removes a watcher's cursor from this group of cursors that advance together. `WatchCursor.leave_cohort` also
-        saves the cursor's revision.
-        """
+        """Removes a cursor. `WatchCursor.leave_cohort` also saves its revision."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         groups = self._by_prefix[prefix]
         del groups[selection].cursors[cursor]
@@ -239,16 +223,10 @@ class CursorCohort:
         self.size -= 1
 
     def cursors(self) -> list[WatchCursor]:
-        """Returns the cursors of all watchers in this group, which have been served up to the same revision of one
-        shard.
-        """
         return [cursor for found in self._by_prefix.values() for group in found.values() for cursor in group.cursors]
 
     def group_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
-        """Finds the watchers in this group that `changes` may concern, by the key prefixes that they watch. For each
-        prefix with changes after the group's revision, it returns its watchers (grouped by equal filters) and those
-        changes.
-        """
+        """Returns, for each watched prefix with changes after the cohort's revision, its groups and those changes."""
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
             if change.revision > self.revision:
