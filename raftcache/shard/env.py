@@ -63,9 +63,7 @@ class Network(Protocol):
     def request_address(
         self, address: tuple[str, int], rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int
     ) -> None:
-        """Sends the encoded request of an RPC to whichever node listens at `address`, for when its id is not known yet.
-        `on_reply` is called once, later, with the encoded response or an error.
-        """
+        """Like `request`, but to whichever node listens at `address`, for when its id is not known yet."""
 
     def connected(self, node: NodeId) -> bool:
         """Returns whether this node has a working connection to `node`."""
@@ -83,9 +81,7 @@ class Network(Protocol):
         ...
 
     def is_address_taken(self, node: NodeId) -> bool:
-        """Returns whether the last dial of `node`'s address reached a different node, or one that belongs to no
-        cluster.
-        """
+        """Returns whether the last dial of `node`'s address reached a different node, or one without a cluster."""
         ...
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
@@ -93,9 +89,7 @@ class Network(Protocol):
         ...
 
     def refusals(self) -> dict[NodeId, str]:
-        """Returns the nodes whose handshake this node has refused and that are not connected, each with the latest
-        reason.
-        """
+        """Returns the unconnected nodes whose handshake this node has refused, each with the latest reason."""
         ...
 
     def response_bytes_waiting(self, node: NodeId) -> int:
@@ -111,17 +105,14 @@ class Network(Protocol):
     ) -> None:
         """Starts to present this node to its peers as a member of its cluster.
 
-        It tells them its `boot_ids`, which identify its recent starts, and the position up to which its log and votes
-        are `durable`. By these, peers recognize a node that runs on a stale copy of its data directory; see
-        `storage.boot_ids`. `feature_level` returns the cluster's feature level, which says what its releases may use.
+        It tells them its `boot_ids`, and the position up to which its log and votes are `durable`; see
+        `storage.boot_ids`. `feature_level` returns the cluster's feature level.
         """
         ...
 
 
 class Scheduler(Protocol):
-    """Runs the node's callbacks and its blocking work. In production this is the event loop with its threads; in tests,
-    the simulator.
-    """
+    """Runs the node's callbacks and its blocking work. In production this is the event loop with its threads."""
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Runs `function` on the event loop, after the current callback has returned."""
@@ -137,9 +128,7 @@ class Scheduler(Protocol):
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class Env:
-    """A node's environment: its settings and every source of I/O, time and randomness. The simulator replaces these to
-    run the same code deterministically.
-    """
+    """A node's settings, and every source of its I/O, time and randomness."""
 
     settings: EngineSettings
     clock: Clock

@@ -11,9 +11,7 @@ class Observer(Protocol):
     """Receives the engine's events and timings, for the log and the metrics."""
 
     def event(self, name: str, **fields: object) -> None:
-        """Reports an event. `name` is a constant in snake_case that is listed in `telemetry.names`, and `fields` are
-        its values.
-        """
+        """Reports an event. `name` is a constant in snake_case that is listed in `telemetry.names`."""
 
     def synced(self, took_ns: int) -> None:
         """Reports how long one fdatasync of the write-ahead log took."""
@@ -46,7 +44,5 @@ class Observer(Protocol):
         ...
 
     def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
-        """Reports how long a write, with its retries, waited for clients to drop its keys from their caches. `grace` says
-        that it waited for the clients of an earlier leader.
-        """
+        """Reports how long a write, with its retries, waited for recalls or, with `grace`, for a grace period."""
         ...

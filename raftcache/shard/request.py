@@ -34,9 +34,7 @@ class Consistency(IntEnum):
 
 @dataclass(slots=True, eq=False)
 class ResponseBudget:
-    """Limits the bytes that are read for one batch of requests that another node has forwarded. All requests of the
-    batch share one budget.
-    """
+    """Limits the bytes that are read for all requests of one forwarded payload together."""
 
     bytes_left: int
     is_congested: Callable[[], bool]
@@ -44,9 +42,7 @@ class ResponseBudget:
 
     @property
     def has_space(self) -> bool:
-        """Whether another read may be done for this response: bytes are left, and the forwarding node keeps up with its
-        responses.
-        """
+        """Whether another read may be done for this response."""
         return self.bytes_left > 0 and not self.is_congested()
 
 
@@ -63,26 +59,22 @@ class Latch:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One client or internal operation on its way to a shard, with its deadline and its routing state. The gateway (the
-    gRPC or Redis server that received it) sets the fields from `token` to `span`; the node sets the others.
+    """One client or internal operation on its way to a shard, with its deadline and its routing state. The submitter
+    sets the fields from `token` to `span`; the node sets the others.
     """
 
     token: Any
     """Any value by which the submitter recognizes the request. The reply carries it back unchanged."""
     operation: Operation
     slot: Slot
-    """The hash slot of the operation's keys, or -1 if the request names a `shard` instead (sessions, scans of one
-    shard).
-    """
+    """The slot of the operation's keys, or -1 if the request names a `shard` instead (sessions, scans of one shard)."""
     deadline_ns: int
-    """The request gets its reply by this time, or at most one tick later. The submitter may lower it to cancel the
-    request.
-    """
+    """The request gets its reply at most one tick after this time. The submitter may lower it to cancel the request."""
     shard: ShardId | None = None
     """The shard that must serve the request, or None to route it by `slot`."""
     stamp: SessionStamp | None = None
-    """The session and sequence number that make a retried write apply only once, or None. For a `PutMany` it is the
-    stamp of the first put, and the other puts have the numbers that follow.
+    """The session and sequence number of a write, or None. For a `PutMany` it is the stamp of the first put, and the
+    other puts have the numbers that follow.
     """
     consistency: Consistency = Consistency.LINEARIZABLE
     local_only: bool = False
@@ -104,9 +96,7 @@ class Request:
     the node's current epoch. So a write that may be submitted later than its lookup must set this.
     """
     traceparent: str = ""
-    """The W3C trace context of the caller's span, or of the span on the node that forwarded the request. Empty if there
-    is none.
-    """
+    """The W3C trace context of the caller's span, or of the forwarding node's. It is empty if there is none."""
     span: Span | None = None
     """The request's span at this node, or None if it is not traced."""
     cost_bytes: int = 0
@@ -158,9 +148,7 @@ class ReplySink(Protocol):
     """Receives the replies to submitted requests."""
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Takes all replies for this sink that one event-loop iteration has produced. It is called on the event
-        loop.
-        """
+        """Takes all replies for this sink that one turn has produced. It is called on the event loop."""
 
 
 class CallbackSink:
@@ -172,15 +160,12 @@ class CallbackSink:
         self._callback = callback
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Calls the callback with the only reply in `replies`."""
         (reply,) = replies
         self._callback(reply)
 
 
 class Submitter(Protocol):
-    """Accepts requests for any shard. This is all that a gateway (the gRPC or Redis server for clients) sees of its
-    node.
-    """
+    """Accepts requests for any shard. This is all that a gateway sees of its node."""
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         """Starts the requests and returns at once. Each gets exactly one reply through `sink`, also if it fails."""
