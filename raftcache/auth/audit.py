@@ -18,15 +18,11 @@ from raftcache.errors import OutcomeUnknown
 from raftcache.net.addresses import host_of
 
 WINDOW_NS: Final = 10 * NS_PER_SECOND
-"""The length of a rate-limit window of the audit log. When a window ends, the log reports how many records it
-suppressed.
-"""
+"""The length of a rate-limit window. When a window ends, the log reports how many records it suppressed."""
 LINES_PER_KIND_MAX: Final = 2_000
 """The most lines of one `AuditKind` in one window; for changes, of each user. A flood thus writes about 40 kB a second."""
 LINES_PER_HOST_MAX: Final = 200
-"""The most audit lines about one host in one rate-limit window. Sign-ins, failed sign-ins and refusals each have this
-limit.
-"""
+"""The most lines of one `AuditKind` about one host in one window. It does not limit changes."""
 REPEATS_MAX: Final = 10
 """The most records with the same user, host, action and result that are written in one window. It does not limit
 changes that have taken effect, or may have.
@@ -62,17 +58,13 @@ class AuditLog:
         self._node = node
         self._window_ends_ns = clock.monotonic_ns() + WINDOW_NS
         self._written: dict[tuple[AuditKind, str], int] = {}
-        """The number of lines of each kind in the current window. The second part of the key is the user for changes,
-        and otherwise "".
-        """
+        """The number of lines in the current window, by kind and user. The user is "" except for changes."""
         self._written_by_host: dict[tuple[AuditKind, str], int] = {}
         """The number of lines of each kind and host in the current window. Changes are not counted."""
         self._repeats: dict[tuple[AuditKind, str, str, str, str], int] = {}
         """How often each combination of kind, user, host, action and result has occurred in the current window."""
         self._dropped = dict.fromkeys(AuditKind, 0)
-        """The number of records of each kind that the limits per kind and per host have suppressed in the current
-        window.
-        """
+        """The number of records that the limits per kind and per host have suppressed in the current window."""
 
     def record(self, kind: AuditKind, *, user: str, address: str, action: str, result: str, detail: str = "") -> None:
         """Writes that `user`, connected from `address`, tried `action`, unless a rate limit suppresses the line.
@@ -117,9 +109,7 @@ class AuditLog:
         self._written, self._written_by_host, self._repeats = {}, {}, {}
 
     def _emit(self, kind: AuditKind, suppressed: int = 0, **fields: str) -> None:
-        """Writes one line with the time, the node and `fields`. `suppressed` is the number of records that it stands
-        for, if it is a summary.
-        """
+        """Writes one line. If it is a summary, `suppressed` is the number of records that it stands for."""
         time = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).isoformat(timespec="milliseconds")
         line: dict[str, str | int] = {"time": time.replace("+00:00", "Z"), "event": kind.value, "node": self._node}
         line |= {name: text[:TEXT_LENGTH_MAX] for name, text in fields.items() if text or name == "user"}

@@ -85,9 +85,9 @@ class Authorizer:
     """Authenticates the clients of one node, and checks their requests against their rights. It records sign-ins and
     refusals in the audit log. All methods run on the event loop.
 
-    The `require_*` methods return normally if the request is allowed. Their argument `action` names the request for the
-    audit log, such as `redis.get`. They raise `Unauthenticated` if the client is not signed in, `PermissionDenied` if it
-    lacks the right, and `Unavailable` if this node cannot tell at the moment.
+    The argument `action` names a request for the audit log, such as `redis.get`. The `require_*` methods return
+    normally if the request is allowed. They raise `PermissionDenied` if the client lacks the right, and the errors of
+    `permissions` if it is not signed in or this node cannot tell at the moment.
     """
 
     def __init__(
@@ -99,10 +99,11 @@ class Authorizer:
         node_secret_digests: Sequence[str] = (),
         always_enabled: bool = False,
     ) -> None:
-        """Creates an authorizer that knows no users; `set_table` gives it the cluster's users, roles and tokens.
+        """Creates an authorizer that knows no users until `set_table` is called.
 
-        `node_secret_digests` are the hashes of tokens that sign in as an administrator at this node without belonging
-        to a user. With `always_enabled`, clients must sign in even if the cluster has access control off.
+        `node_secret_digests` are the hashes of the node secrets: tokens that sign in as an administrator at this node
+        without belonging to a user. With `always_enabled`, clients must sign in even if the cluster has access control
+        off.
         """
         self.audit = audit
         self.node_secret_digests: tuple[str, ...] = tuple(node_secret_digests)
@@ -118,9 +119,7 @@ class Authorizer:
         self._permissions: dict[str, Permissions] = {}
         """The permissions of the users who have signed in, by name. They are kept until the user or a role of it changes."""
         self._permissions_by_roles: dict[tuple[str, ...], Permissions] = {}
-        """A cache of merged permissions by list of role names, so that users with the same roles share the work of
-        merging them. It is emptied whenever a user, role or token changes.
-        """
+        """Lets users with the same roles share their merged permissions. It is emptied when the table changes."""
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""
@@ -139,9 +138,7 @@ class Authorizer:
     # --- Following the table ------------------------------------------------------------------------------------------
 
     def set_table(self, table: AuthTable, state: TableState = TableState.CURRENT) -> None:
-        """Checks all later requests against the users, roles and tokens in `table`. `state` says whether that copy is
-        known to be up to date. The call is cheap if neither has changed.
-        """
+        """Checks all later requests against `table`. The call is cheap if neither argument has changed."""
         if table is self.table and state is self.state:
             return
         if table is not self.table:
@@ -166,9 +163,7 @@ class Authorizer:
         }
 
     def set_node_secrets(self, digests: Sequence[str]) -> None:
-        """Replaces the hashes of the tokens that sign in as an administrator at this node without belonging
-        to a user.
-        """
+        """Replaces the hashes of the node secrets."""
         if tuple(digests) != self.node_secret_digests:
             self.node_secret_digests = tuple(digests)
             self.generation += 1
@@ -217,10 +212,8 @@ class Authorizer:
         self._subscribers.pop(callback, None)
 
     def preview(self, table: AuthTable) -> "Authorizer":
-        """Returns a second authorizer, with which to try out credentials against the users, roles and tokens in
-        `table`. `table` must have the same passwords as the current one.
-
-        The new authorizer writes no audit log, but wrong passwords still delay their host's later attempts.
+        """Returns a second authorizer, for trying out credentials against `table`, which must have the same passwords
+        as the current table. It writes no audit log, but wrong passwords still delay their host's later attempts.
         """
         audit = AuditLog(lambda kind, line: None, self._clock)
         other = Authorizer(self._clock, self._verifier, audit, node_secret_digests=self.node_secret_digests)
@@ -262,8 +255,7 @@ class Authorizer:
     def _on_verified(
         self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str | None
     ) -> None:
-        """Stores the result of a password check in `login`, and calls `done`. `matched` is the one of the stored
-        `hashes` that the password matches, or "", or None if the check has failed to run. If the user's passwords have
+        """Stores the result of `PasswordVerifier.verify` in `login`, and calls `done`. If the user's passwords have
         changed meanwhile, it checks again first.
         """
         if matched is None:
@@ -277,11 +269,10 @@ class Authorizer:
         self.when_ready(login, done)
 
     def permissions(self, login: Login, action: str) -> Permissions:
-        """Returns what the client may do. While access control is off, that is everything. `action` names the request,
-        such as `redis.get`, for the audit log's record of a refusal.
+        """Returns what the client may do. While access control is off, that is everything.
 
-        Raises: `Unauthenticated` if the client is not signed in; `Unavailable` if this node has lost its copy of the
-        users, roles and tokens, or the copy may be out of date; `Overloaded` if the password has not been checked yet.
+        Raises: `Unauthenticated` if the client is not signed in; `Unavailable` if this node's table is missing or may
+        be out of date; `Overloaded` if the password has not been checked yet.
         """
         if login.generation != self.generation:
             self._resolve(login)
@@ -297,9 +288,7 @@ class Authorizer:
         return self._is_verified(login) and login.permissions is not None
 
     def needs_table(self, login: Login) -> bool:
-        """Returns whether this node cannot tell if the client's credentials are valid until it gets the cluster's users
-        and tokens from another node.
-        """
+        """Returns whether this node must get the table from another node before it can check the credentials."""
         if self.state is TableState.NO_CLUSTER:
             has_api_token = login.token_id not in ("", NODE_TOKEN_ID)
             return bool(login.user or has_api_token or (login.certificate_names and not login.secret))
@@ -317,9 +306,7 @@ class Authorizer:
         return not login.password_removed
 
     def _resolve(self, login: Login) -> None:
-        """Checks the credentials in `login` against the current users and tokens. It stores in `login` the client's
-        permissions, or why it is refused, or that its password must be hashed first.
-        """
+        """Checks the credentials against the current table, and stores the outcome in `login`."""
         login.generation, login.permissions, login.unverified = self.generation, None, False
         secret = login.secret
         if not self.enabled:
@@ -341,13 +328,10 @@ class Authorizer:
             login.refusal = _NOT_SIGNED_IN
 
     def _is_node_secret(self, login: Login) -> bool:
-        """Returns whether the client gave one of the tokens that sign in as an administrator at this node alone."""
         return any(digests_match(login.secret_digest, digest) for digest in self.node_secret_digests)
 
     def _resolve_token(self, login: Login) -> None:
-        """Signs the client in as the user of its API token, or stores why it cannot. A user name that it gave with the
-        token must be that user's, or `default`.
-        """
+        """Admits or rejects the client by its API token."""
         token_id = login.token_id
         token = self.table.tokens.get(token_id)
         if token is None or not digests_match(login.secret_digest, token.digest):
@@ -363,9 +347,7 @@ class Authorizer:
             self._admit(login, "token", token.user, f"token {token_id}")
 
     def _resolve_password(self, login: Login) -> None:
-        """Signs the client in by its password, or stores why it cannot, or marks it as `unverified` if the password
-        must be hashed first.
-        """
+        """Admits or rejects the client by its password, or marks it as `unverified` if that needs hashing."""
         hashes = self._password_hashes(login.user)
         matched: str | None
         if login.matched_hash in hashes:
@@ -411,9 +393,7 @@ class Authorizer:
         return self._permissions[name]
 
     def _admit(self, login: Login, method: str, name: str, detail: str) -> None:
-        """Gives `login` the permissions of the user `name`, who has signed in by `method`, such as `password`. It
-        audits the sign-in, with `detail` as further text.
-        """
+        """Gives `login` the permissions of the user `name`, and audits the sign-in."""
         if name not in self._permissions:
             user = self.table.users[name]
             like = self._permissions_by_roles.get(user.roles)
@@ -429,9 +409,7 @@ class Authorizer:
         self._audit_sign_in(login, method, Unauthenticated.reason, refusal)
 
     def _audit_sign_in(self, login: Login, method: str, result: str, detail: str) -> None:
-        """Writes the `result` of signing in by `method`, such as `password`, to the audit log with the text `detail`.
-        It writes nothing if the last result for this `login` was the same.
-        """
+        """Audits a sign-in by `method`, such as `password`, unless the last result for `login` was the same."""
         if login.audited != result:
             login.audited = result
             kind = AuditKind.SIGN_IN if result == "ok" else AuditKind.SIGN_IN_FAILED
@@ -466,9 +444,7 @@ class Authorizer:
         return Unauthenticated(login.refusal)
 
     def _table_unusable(self) -> Unavailable:
-        """Returns the error for a request whose rights this node cannot check: it has no copy of the users, roles
-        and tokens, or the catalog (shard 0) has not recently confirmed that the copy is up to date.
-        """
+        """Returns the error for a request that cannot be checked, because the table is not `CURRENT`."""
         if self.state is TableState.NO_CLUSTER:
             return NodeUnavailable(_NO_CLUSTER)
         if self.state is TableState.MISSING:
@@ -481,11 +457,7 @@ class Authorizer:
     # --- What may the client do? --------------------------------------------------------------------------------------
 
     def require_key(self, login: Login, action: str, namespace: str, key: bytes, *, reads: bool, writes: bool) -> None:
-        """Requires the right to read `key` in the named namespace if `reads`, and the right to write it if `writes`.
-        `action` names the request for the audit log.
-
-        Raises: `PermissionDenied` if a right is missing; the errors of `permissions`.
-        """
+        """Requires the right to read `key` if `reads`, and the right to write it if `writes`."""
         permissions = self.permissions(login, action)
         if permissions.all_keys:
             return
@@ -498,11 +470,7 @@ class Authorizer:
     def require_range(
         self, login: Login, action: str, namespace: str, lo: bytes, hi: bytes | None, *, reads: bool, writes: bool
     ) -> None:
-        """Requires the right to read (if `reads`) and to write (if `writes`) every key of `[lo, hi)` in the named
-        namespace. A `hi` of None means no upper bound. `action` names the request for the audit log.
-
-        Raises: `PermissionDenied` if a right is missing; the errors of `permissions`.
-        """
+        """Like `require_key`, for every key of `[lo, hi)`. A `hi` of None means no upper bound."""
         permissions = self.permissions(login, action)
         if permissions.all_keys:
             return
@@ -514,31 +482,18 @@ class Authorizer:
             raise self.deny(login, action, f"read {keys} in namespace {_quoted(namespace)}")
 
     def require_namespace_admin(self, login: Login, action: str, namespace: str) -> None:
-        """Requires the right to administer the named namespace, which need not exist. `action` names the request for
-        the audit log.
-
-        Raises: `PermissionDenied` if the right is missing; the errors of `permissions`.
-        """
+        """Requires the right to administer the namespace, which need not exist."""
         if not self.permissions(login, action).in_namespace(namespace).admin:
             raise self.deny(login, action, f"administer namespace {_quoted(namespace)}")
 
     def require_privilege(self, login: Login, action: str, privilege: Privilege) -> None:
-        """Requires a right that concerns no particular key, such as running scripts or changing the cluster. `action`
-        names the request for the audit log.
-
-        `Privilege.MONITOR` works even if this node's copy of the users and roles may be out of date, so that operators
-        can see what is wrong.
-
-        Raises: `PermissionDenied` if the right is missing; the errors of `permissions`.
-        """
+        """Requires `privilege`. `MONITOR` works even with an expired table, so that operators can see what is wrong."""
         permissions = login.permissions if privilege is Privilege.MONITOR and self._is_verified(login) else None
         if not (permissions or self.permissions(login, action)).has(privilege):
             raise self.deny(login, action, f"do this without the privilege {privilege.value}")
 
     def may_monitor(self, login: Login) -> bool:
-        """Returns whether the client is signed in and has `Privilege.MONITOR`, even if this node's copy of the users
-        and roles may be out of date. It records no refusal.
-        """
+        """Returns whether the client has `Privilege.MONITOR`, even with an expired table. It records no refusal."""
         permissions = login.permissions if self._is_verified(login) else None
         return permissions is not None and permissions.has(Privilege.MONITOR)
 
@@ -584,11 +539,9 @@ class _InlineHashScheduler:
     """A `HashScheduler` that needs no event loop: it skips every delay, and hashes in the calling thread."""
 
     def call_later(self, delay_ns: int, callback: Callable[[], None]) -> None:
-        """Calls `callback` at once."""
         callback()
 
     def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
-        """Runs `work` at once, and calls `done` with its result."""
         done(work())
 
 

@@ -34,9 +34,7 @@ FAILURES_WITHOUT_DELAY: Final = 3
 DELAY_NS_MAX: Final = NS_PER_SECOND
 """The longest that an attempt is delayed. It stays well below the connect timeouts of client libraries."""
 FORGET_FAILURES_NS: Final = 60 * NS_PER_SECOND
-"""How long the wrong passwords of a host for one user are remembered after the last of them. Its attempts are then no
-longer delayed.
-"""
+"""How long after its last failure a pair of host and user is forgotten, and so no longer delayed."""
 ATTEMPTS_WAITING_MAX: Final = 64
 """The most different passwords that one host may have waiting for one user. With `DELAY_NS_MAX` it limits guesses to 64
 a second, however many connections the host opens.
@@ -90,9 +88,7 @@ class _Pair:
     """The attempts without a result yet, by the password's digest and the stored hashes."""
 
     def suspicion(self, now_ns: int) -> int:
-        """Returns the number of recent failures plus the number of waiting attempts, any of which may be a guess. It
-        first forgets the failures if the last one is older than `FORGET_FAILURES_NS`.
-        """
+        """Forgets expired failures, and returns the number of possible guesses: failures plus waiting attempts."""
         if now_ns - self.failed_ns > FORGET_FAILURES_NS:
             self.failures = 0
             self.wrong.clear()
@@ -100,9 +96,7 @@ class _Pair:
 
 
 class PasswordVerifier:
-    """Finds out which of a user's stored hashes a password matches. It hashes in a thread, remembers passwords that have
-    matched, and delays hosts that have guessed wrong. All methods run on the event loop.
-    """
+    """Finds out which of a user's stored hashes a password matches. All methods run on the event loop."""
 
     def __init__(self, clock: Clock, scheduler: HashScheduler) -> None:
         self._clock = clock
@@ -120,9 +114,7 @@ class PasswordVerifier:
         """The attempts that wait for the hashing thread, by host and by whether they were delayed. The first is next."""
         self._hashing = False
         self._hash_ns = 30 * NS_PER_MS
-        """How long the last hashing took. A wrong password that needs no hashing is refused only after this
-        time too.
-        """
+        """How long the last hashing took. Refusing a wrong password without hashing takes this long too."""
 
     def recall(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
         """Checks the `password` that a client at `address` gave for `user` against earlier results, without hashing.
@@ -181,9 +173,7 @@ class PasswordVerifier:
         return next((each for each in hashes if hmac.compare_digest(self._remembered.get(each, b""), digest)), "")
 
     def _pair(self, host: str, user: str, *, has_password: bool) -> _Pair:
-        """Returns the record of this host's attempts as `user`, creating it and dropping the oldest if necessary.
-        Records are kept in two separate caches, and `has_password`, whether the user has one, selects the cache.
-        """
+        """Returns the record of this host's attempts as `user`. Creating one may evict the least recently used."""
         pairs = self._pairs[has_password]
         pair = pairs[host, user] = pairs.pop((host, user), _Pair())
         if len(pairs) > PAIRS_MAX:
@@ -191,9 +181,7 @@ class PasswordVerifier:
         return pair
 
     def _enqueue(self, attempt: _PasswordAttempt) -> None:
-        """Queues an attempt whose delay has passed for the hashing thread, unless the remembered passwords already show
-        whether it is right.
-        """
+        """Queues an attempt whose delay has passed for the hashing thread, unless its result is already known."""
         if not self._maybe_finish_without_hashing(attempt):
             self._hash_queues.setdefault((attempt.host, attempt.was_delayed), deque()).append(attempt)
             self._hash_next()
@@ -234,9 +222,7 @@ class PasswordVerifier:
             self._hash_next()
 
     def _finish(self, attempt: _PasswordAttempt, matched: str | None) -> None:
-        """Records whether the attempt failed, and tells all its clients which stored hash `matched`: "" if none did,
-        and None if the password could not be checked.
-        """
+        """Counts the attempt if it failed, and passes `matched` to its callbacks (see `verify`)."""
         pair = attempt.pair
         del pair.waiting[attempt.digest, attempt.hashes]
         self._waiting_by_host[attempt.host] -= len(attempt.callbacks)

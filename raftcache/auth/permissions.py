@@ -45,9 +45,7 @@ class PrefixSet:
         return hi is None or key < hi
 
     def covers(self, lo: bytes, hi: bytes | None) -> bool:
-        """Returns whether `lo` and every other key of the range `[lo, hi)` is in the set. A `hi` of None means no upper
-        bound.
-        """
+        """Returns whether `lo` and all of `[lo, hi)` are in the set. A `hi` of None means no upper bound."""
         if not self.contains(lo):
             return False
         end = self.ranges[self._last_starting_at_or_before(lo)][1]
@@ -78,9 +76,7 @@ def _ends_before(hi: bytes | None, key: bytes) -> bool:
 
 
 class NamespacePermissions:
-    """What one user may do in one namespace: which keys it may read, which it may write, and whether it administers the
-    namespace.
-    """
+    """What one user may do in one namespace."""
 
     def __init__(self, rights: Role, namespace: str) -> None:
         grants = [grant for grant in rights.keys if grant.matches(namespace)]

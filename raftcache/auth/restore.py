@@ -85,9 +85,7 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
 
 
 def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: bool) -> None:
-    """Raises `PreconditionFailed` if adding the backup's users and roles (`saved`) to the cluster's (`own`) would give
-    somebody rights that were meant for another. Without `trusts_own_users`, the cluster must have no users.
-    """
+    """Raises `PreconditionFailed` if merging the tables would give somebody rights that were meant for another."""
     if own.users and not trusts_own_users:
         raise PreconditionFailed(
             f"the backup has access control on. Here it is off, so anybody may have added the users that exist: "

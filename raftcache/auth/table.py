@@ -32,9 +32,7 @@ TEXT_LENGTH_MAX: Final = 256
 
 @dataclass(slots=True, frozen=True)
 class User:
-    """A person or program that can sign in, with its roles and the hashes of its passwords. Its name is its key in
-    `AuthTable.users`.
-    """
+    """A person or program that can sign in. Its name is its key in `AuthTable.users`."""
 
     id: UserId
     roles: tuple[str, ...] = ()
@@ -226,8 +224,7 @@ class AuthTable:
         return self._changed(replace(self, tokens=tokens))
 
     def _changed(self, new: "AuthTable") -> "AuthTable":
-        """Validates `new`, a changed version of these users, roles and tokens, and returns it, or `self` if it is
-        equal.
+        """Returns `new`, or `self` if the two are equal.
 
         Raises: `PreconditionFailed` if `new` would lock out all administrators, or is too large.
         """
