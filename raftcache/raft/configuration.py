@@ -34,9 +34,7 @@ bounds what a damaged or hostile record can allocate.
 
 @dataclass(frozen=True, slots=True)
 class ConfigurationChange:
-    """A requested change of a Raft group's membership. A replica id must not appear twice, within or across the
-    fields.
-    """
+    """A requested membership change. A replica id must not appear twice, within or across the fields."""
 
     add_voters: tuple[ReplicaId, ...] = ()
     """The replicas that become voters: new members, or learners that are promoted."""
@@ -47,16 +45,12 @@ class ConfigurationChange:
 
 
 def is_joint(configuration: Configuration) -> bool:
-    """Returns whether the configuration is joint: elections and commits need a majority of both the old and the new
-    voters (thesis §4.3).
-    """
+    """Returns whether elections and commits need a majority of both the old and the new voters (thesis §4.3)."""
     return bool(configuration.voters_outgoing)
 
 
 def is_voter(configuration: Configuration, replica: ReplicaId) -> bool:
-    """Returns whether `replica` is a voter of the configuration. In a joint configuration, outgoing voters count
-    too.
-    """
+    """Returns whether `replica` is a voter, which includes the outgoing voters of a joint configuration."""
     return replica in configuration.voters or replica in configuration.voters_outgoing
 
 
@@ -103,8 +97,7 @@ def find_defect(configuration: Configuration) -> str:
 
 
 def change_configuration(current: Configuration, change: ConfigurationChange) -> Configuration:
-    """Returns the configuration that results from applying `change` to `current`. It is joint if more than one voter
-    changes.
+    """Returns the configuration that results from `change`. It is joint if more than one voter changes.
 
     Raises: `PreconditionFailed` if the change contradicts itself, changes nothing or leaves no voter, or if `current`
     is still joint.
@@ -152,9 +145,7 @@ def change_configuration(current: Configuration, change: ConfigurationChange) ->
 
 
 def leave_joint(current: Configuration) -> Configuration:
-    """Returns the configuration that follows a joint one: the outgoing voters are dropped, and those in `learners_next`
-    become learners (thesis §4.3).
-    """
+    """Returns the configuration that follows a joint one (thesis §4.3)."""
     assert is_joint(current), f"not joint: {current}"
     after = Configuration(voters=current.voters, learners=_sorted({*current.learners, *current.learners_next}))
     check(after)
@@ -162,9 +153,7 @@ def leave_joint(current: Configuration) -> Configuration:
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Returns the bytes of a configuration, as stored in a CONFIGURATION log entry, the state machine and
-    checkpoints.
-    """
+    """Returns the bytes of a configuration, as stored in the log, the state machine and checkpoints."""
     check(configuration)
     parts = (
         configuration.voters,
@@ -204,5 +193,4 @@ def decode_configuration(data: bytes) -> Configuration:
 
 
 def _sorted(ids: set[ReplicaId]) -> tuple[ReplicaId, ...]:
-    """Returns the replica ids as an ascending tuple, the form in which a `Configuration` holds them."""
     return tuple(sorted(ids))

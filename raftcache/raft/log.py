@@ -60,9 +60,7 @@ class LogReader(Protocol):
         ...
 
     def snapshot(self) -> SnapshotMeta | None:
-        """Returns the index, term and membership of the newest stored snapshot that can be sent to a follower, or None
-        if there is none.
-        """
+        """Returns the metadata of the newest snapshot that can be sent to a follower, or None if there is none."""
         ...
 
 
@@ -78,9 +76,7 @@ class _PendingWrite:
 
 
 class RaftLog:
-    """One replica's Raft log: the entries in storage plus the recent ones in memory, and how far they are durable,
-    committed and applied.
-    """
+    """One replica's Raft log, and how far it is durable, committed and applied."""
 
     __slots__ = (
         "_recent",
@@ -165,9 +161,7 @@ class RaftLog:
         return self.reader.first_index()
 
     def term(self, index: Index) -> Term | None:
-        """Returns the term of the entry at `index`, or None if it is compacted or beyond the log. Index 0 has term
-        0.
-        """
+        """Returns the term of the entry at `index`, or None if it is compacted or beyond the log. `term(0)` is 0."""
         if index >= self.offset:
             if index > self.last_index:
                 return None
@@ -252,9 +246,7 @@ class RaftLog:
         self._cut_durability(keep)
 
     def _cut_durability(self, keep: Index) -> None:
-        """Makes sure that no entry after index `keep` counts as written or durable, also when the disk writes in flight
-        complete. It is needed when those entries are truncated or replaced by a snapshot.
-        """
+        """Stops the entries after `keep` from counting as written or durable, even when writes in flight complete."""
         self.writing = min(self.writing, keep)
         self.durable = min(self.durable, keep)
         for write in self._writes:
@@ -331,9 +323,7 @@ class RaftLog:
         return self._writes[0].number if self._writes else 0
 
     def written(self, number: int) -> None:
-        """Records that the disk write of the `Ready` with this `number` is durable, and advances the durable index. It
-        must be the oldest write in flight.
-        """
+        """Records that the write of the `Ready` with this `number` is durable. It must be the oldest in flight."""
         write = self._writes.popleft()
         assert write.number == number, f"write {number} is done before write {write.number}"
         if write.snapshot is not None:
@@ -344,9 +334,7 @@ class RaftLog:
         self._trim()
 
     def _installed(self, meta: SnapshotMeta) -> None:
-        """Records that the received snapshot `meta` is durable and is now the state machine's state, unless a newer one
-        has replaced it.
-        """
+        """Records that the received snapshot `meta` is durable, and is now the state machine's state."""
         if self._restoring is not meta:
             return  # a newer snapshot has taken its place meanwhile
         self._restoring = None

@@ -50,23 +50,17 @@ class TermSpan:
 
 @dataclass(frozen=True, slots=True)
 class RepairFetch:
-    """One step of a log repair: the entries (`span`) that continue this replica's log, and the replica (`holder`) to
-    fetch them from.
-    """
+    """One step of a log repair: the entries that continue this replica's log, and the replica that has them."""
 
     holder: ReplicaId
     span: TermSpan
     target: LogEnd | None = None
-    """The term and index of the entry up to which the log is being refilled, by this fetch and the following ones.
-    `next_fetch` sets it.
-    """
+    """The entry up to which this fetch and the following ones refill the log. `next_fetch` sets it."""
 
 
 @dataclass(slots=True)
 class _Reachable:
-    """A run of entries of one term, from `first` to `last`, that a damaged log already has or could get by fetching
-    pieces from other replicas, one after the other. `next_fetch` plans the repair with these.
-    """
+    """A run of entries of one term that the local log already has, or could get by a chain of fetches."""
 
     first: Index
     last: Index
@@ -74,9 +68,7 @@ class _Reachable:
     """The first fetch of the chain that leads to the entry `last`, or None if the local log already has that entry."""
 
     def towards(self, index: Index) -> RepairFetch | None:
-        """Returns the first piece of log that a damaged replica must fetch from another in order to get the entry at
-        `index`, cut off after that entry. Returns None if the local log already has it.
-        """
+        """Returns the first fetch towards the entry at `index`, cut off after it, or None if the log has the entry."""
         if self.fetch is None or self.fetch.span.first > index:
             return None
         span = self.fetch.span
@@ -137,8 +129,5 @@ def next_fetch(
 
 
 def _most_up_to_date(reached: dict[Term, _Reachable]) -> LogEnd:
-    """Returns the term and index of the most up-to-date entry that a damaged log has or could fetch from other
-    replicas. `reached` holds those entries by term.
-    """
     term = max(reached)
     return term, reached[term].last

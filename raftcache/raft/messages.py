@@ -58,9 +58,7 @@ class Configuration:
 
 @dataclass(slots=True, frozen=True)
 class SnapshotMeta:
-    """Identifies a snapshot: the index and term of the last entry applied to it, and the group's membership at that
-    point.
-    """
+    """Identifies a snapshot: the index and term of its last applied entry, and the configuration at that point."""
 
     index: Unsigned[Index]
     term: Unsigned[Term]
@@ -128,9 +126,7 @@ class Heartbeat(Packed, tag=3):
 
 @final
 class HeartbeatReply(Packed, tag=4):
-    """A follower's response to a heartbeat, which echoes its `read_position`. A higher term in it makes an old leader
-    step down.
-    """
+    """The response to a heartbeat, which echoes its `read_position`. A higher term makes an old leader step down."""
 
     to: Unsigned[ReplicaId]
     from_: Unsigned[ReplicaId]
@@ -195,9 +191,7 @@ class TimeoutNow(Packed, tag=8):
 
 @final
 class ReadIndexRequest(Packed, tag=9):
-    """A follower's request to the leader for a read index, to serve linearizable reads locally. The response echoes
-    `context`.
-    """
+    """A follower's request to the leader for a read index. The response echoes `context`."""
 
     to: Unsigned[ReplicaId]
     from_: Unsigned[ReplicaId]
@@ -224,9 +218,7 @@ class ReadIndexReply(Packed, tag=10):
 
 @final
 class SnapshotRequest(Packed, tag=11):
-    """A follower's request for a snapshot of at least `min_index`, because it lost its state machine although its log
-    is intact.
-    """
+    """The request for a snapshot of at least `min_index`, from a follower that lost its state but not its log."""
 
     to: Unsigned[ReplicaId]
     from_: Unsigned[ReplicaId]

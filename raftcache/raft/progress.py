@@ -50,9 +50,7 @@ def replicates(health: FollowerHealth) -> bool:
 
 
 class ProgressState(IntEnum):
-    """How the leader currently replicates to a follower: by probing, by pipelining, or by a snapshot. The values appear
-    in metrics.
-    """
+    """How the leader currently replicates to a follower. The values appear in metrics."""
 
     PROBE = 0
     REPLICATE = 1
@@ -78,7 +76,6 @@ class Inflights:
         self._window: deque[tuple[Index, int]] = deque()
 
     def __len__(self) -> int:
-        """Returns the number of append messages that the follower has not acknowledged yet."""
         return len(self._window)
 
     @property
@@ -110,9 +107,7 @@ class Inflights:
 
 
 class Progress:
-    """The leader's replication state for one follower: its match and next index, flow control, and whether it is
-    responsive.
-    """
+    """The leader's replication state for one follower."""
 
     __slots__ = (
         "inflights",
@@ -138,9 +133,7 @@ class Progress:
     def __init__(self, *, match: Index, next_: Index, inflights: Inflights) -> None:
         assert match < next_, f"match {match} must stay below next {next_}"
         self.match: Index = match
-        """The last index at which the follower's log is known to match the leader's *and* to be durable (Raft's
-        matchIndex).
-        """
+        """The last index known to match the leader's log *and* to be durable on the follower (Raft's matchIndex)."""
         self.next: Index = next_
         """The index of the next entry to send to the follower (Raft's nextIndex). Invariant: `match < next`."""
         self.state = ProgressState.PROBE
@@ -188,15 +181,13 @@ class Progress:
         self.sent_commit: Index = Index(0)
         """The commit index in the last append message sent to the follower."""
         self.read_position = 0
-        """The position (send time) of the newest round of heartbeats that the follower has acknowledged (thesis
-        §6.4).
-        """
+        """The position (send time) of the newest round of heartbeats that the follower has echoed (thesis §6.4)."""
 
     # --- transitions ------------------------------------------------------------------------------------------------
 
     def age_snapshot_request(self) -> None:
-        """Lets the leader forget that a follower has lost its state machine (`state_lost`), once that follower responds
-        but has stopped asking for a snapshot. The leader calls it every election timeout.
+        """Clears `state_lost` once the follower responds but no longer asks for a snapshot. The leader calls it every
+        election timeout.
 
         A follower without a state asks once per election timeout. If it stops, it has its state back, and its last
         request crossed the snapshot.
@@ -215,9 +206,7 @@ class Progress:
             self.lagging = self.lagging or self.lag_timeouts >= LAG_TIMEOUTS_MAX
 
     def become_probe(self) -> None:
-        """Enters the PROBE state, because it is no longer known where the logs agree. Probing starts after the match
-        index, or after the snapshot that was just sent.
-        """
+        """Enters the PROBE state. Probing starts after `match`, or after the snapshot that was just sent."""
         if self.state is ProgressState.SNAPSHOT:
             self.next = Index(max(self.match, self.pending_snapshot) + 1)
         else:
@@ -235,9 +224,7 @@ class Progress:
         self.pending_snapshot = index
 
     def _reset(self, state: ProgressState) -> None:
-        """Switches the replication to this follower to `state` (probe, replicate or snapshot), and forgets the messages
-        in flight to it, which may be lost.
-        """
+        """Switches to `state`, and forgets the messages in flight, which may be lost."""
         self.state = state
         self.paused = False
         self.probe_due = False
@@ -264,9 +251,7 @@ class Progress:
         return True
 
     def sent(self, count: int, size: int, commit: Index) -> None:
-        """Records that an append with `count` entries, `size` payload bytes and the commit index `commit` was sent to
-        the follower.
-        """
+        """Records that an append with `count` entries and `size` payload bytes was sent."""
         if self.state is ProgressState.REPLICATE:
             if count:
                 self.next = Index(self.next + count)

@@ -16,9 +16,7 @@ from enum import IntEnum
 from raftcache.ids import ReplicaId
 
 UNBOUNDED = (1 << 63) - 1
-"""The index that an empty set of voters counts as having acknowledged. It is larger than any log index or read
-position.
-"""
+"""The index that an empty set of voters counts as having acknowledged. It exceeds any index or read position."""
 
 
 class VoteResult(IntEnum):
@@ -50,17 +48,13 @@ def majority_index(acknowledged: Sequence[int]) -> int:
 
 
 def joint_index(incoming: Sequence[int], outgoing: Sequence[int]) -> int:
-    """Returns the largest index that majorities of both the incoming and the outgoing voters have reached, given the
-    index of each voter (thesis §4.3). `outgoing` is empty outside a joint configuration.
-    """
+    """Returns the largest index that a majority of each set of voters has reached (thesis §4.3)."""
     index = majority_index(incoming)
     return min(index, majority_index(outgoing)) if outgoing else index
 
 
 def majority_vote(voters: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteResult:
-    """Returns WON if a majority of `voters` has granted its vote, LOST if the refusals make that impossible, and else
-    PENDING (Raft §5.2).
-    """
+    """Returns WON if a majority has granted its vote, and LOST if the refusals make that impossible (Raft §5.2)."""
     if not voters:
         return VoteResult.WON
     granted = refused = 0
@@ -81,9 +75,7 @@ def majority_vote(voters: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]) 
 def joint_vote(
     incoming: Sequence[ReplicaId], outgoing: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]
 ) -> VoteResult:
-    """Returns the state of an election in a joint configuration: won if both sets of voters have a majority for it, and
-    lost as soon as either set rejects it (thesis §4.3).
-    """
+    """Returns WON if the election is won in both sets of voters, and LOST if it is lost in either (thesis §4.3)."""
     one = majority_vote(incoming, votes)
     other = majority_vote(outgoing, votes)
     if one == other:

@@ -21,9 +21,7 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId
 
 @dataclass(slots=True)
 class PendingRead:
-    """One linearizable read that waits at the leader for its read index. `origin` is the follower that asked, or 0 for
-    the leader's own read.
-    """
+    """A read that waits at the leader. `origin` is the follower that asked, or 0 for the leader itself."""
 
     origin: ReplicaId
     context: int
@@ -31,9 +29,7 @@ class PendingRead:
 
 @dataclass(slots=True)
 class ReadRound:
-    """The linearizable reads that one round of heartbeats confirms. `position` identifies the round, and followers echo
-    it.
-    """
+    """The reads that one round of heartbeats confirms."""
 
     position: int
     index: Index
@@ -65,9 +61,7 @@ class ReadQueue:
 
     @property
     def position(self) -> int:
-        """The number that identifies the newest round of heartbeats, whether or not it carried reads. It is about the
-        round's send time.
-        """
+        """The position of the newest round, whether or not it carried reads."""
         return self._position
 
     @property
@@ -76,32 +70,24 @@ class ReadQueue:
         return bool(self._rounds)
 
     def add(self, origin: ReplicaId, context: int) -> None:
-        """Queues a read for the next round of heartbeats. `origin` is the follower that asked, or 0 for the leader
-        itself.
-        """
+        """Queues a read for the next round. `origin` is the follower that asked, or 0 for the leader itself."""
         self._waiting.append(PendingRead(origin, context))
         self._count += 1
 
     def next_position(self, now_ns: int) -> int:
-        """Allocates and returns the number that identifies a round of heartbeats sent now: `now_ns`, or more if that is
-        needed to keep the numbers increasing.
-        """
+        """Allocates the position of a round that is sent now. It exceeds all earlier positions."""
         self._position = max(self._position + 1, now_ns)
         return self._position
 
     def open_round(self, *, index: Index, now_ns: int) -> int:
-        """Assigns all waiting reads to a new round of heartbeats with the read index `index`, and returns the round's
-        position (its identifying number).
-        """
+        """Assigns all waiting reads to a new round with the read index `index`, and returns the round's position."""
         position = self.next_position(now_ns)
         self._rounds.append(ReadRound(position, index, self._waiting))
         self._waiting = []
         return position
 
     def confirm(self, position: int) -> list[ReadRound]:
-        """Removes and returns the rounds of reads up to `position`, oldest first, because a majority has acknowledged
-        the heartbeats with that position.
-        """
+        """Removes and returns the rounds up to `position`, which a quorum has echoed, oldest first."""
         confirmed: list[ReadRound] = []
         while self._rounds and self._rounds[0].position <= position:
             read_round = self._rounds.popleft()
@@ -110,9 +96,7 @@ class ReadQueue:
         return confirmed
 
     def drop(self) -> list[int]:
-        """Empties the queue of linearizable reads when leadership is lost. Returns the contexts (the ids given to
-        `Raft.read_index`) of the leader's own reads, oldest first, so that their caller can retry them.
-        """
+        """Empties the queue when leadership is lost. Returns the contexts of the leader's own reads, oldest first."""
         reads = [read for read_round in self._rounds for read in read_round.reads] + self._waiting
         self._rounds.clear()
         self._waiting = []
@@ -122,9 +106,7 @@ class ReadQueue:
 
 @dataclass(slots=True)
 class _ForwardedBatch:
-    """The reads of a follower that share one ReadIndex request, with the request's id (`position`) and the tick at
-    which it was sent.
-    """
+    """The reads that share one ReadIndex request, with its position and the tick at which it was sent."""
 
     position: int
     tick: int
@@ -160,16 +142,12 @@ class ForwardedReads:
         return bool(self._waiting)
 
     def add(self, context: int) -> None:
-        """Queues a follower's linearizable read, which its caller identifies by `context`, for the next ReadIndex
-        request to the leader.
-        """
+        """Queues a read, which its caller identifies by `context`, for the next request."""
         self._waiting.append(context)
         self._count += 1
 
     def open_batch(self, *, tick: int) -> int:
-        """Assigns all waiting reads to one ReadIndex request that is sent at `tick`, and returns the id that the
-        request must carry.
-        """
+        """Assigns all waiting reads to one request that is sent at `tick`, and returns the request's position."""
         assert self._waiting, "no read waits"
         self._position += 1
         self._batches.append(_ForwardedBatch(self._position, tick, self._waiting))
@@ -177,9 +155,7 @@ class ForwardedReads:
         return self._position
 
     def on_reply(self, position: int) -> list[int]:
-        """Removes the ReadIndex request with the id `position`, to which the leader has responded, and returns the
-        caller's ids of the reads that shared it. The list is empty for an unknown request.
-        """
+        """Removes the answered request, and returns the contexts of its reads, or none if the request is unknown."""
         for at, batch in enumerate(self._batches):
             if batch.position == position:
                 del self._batches[at]
@@ -188,9 +164,7 @@ class ForwardedReads:
         return []
 
     def expire(self, *, sent_before: int) -> list[int]:
-        """Gives up the ReadIndex requests that were sent before the tick `sent_before` and have had no response.
-        Returns the caller's ids of their reads, so that these can be retried.
-        """
+        """Drops the requests that were sent before the tick `sent_before`, and returns the contexts of their reads."""
         expired: list[int] = []
         while self._batches and self._batches[0].tick < sent_before:
             contexts = self._batches.popleft().contexts
@@ -199,9 +173,7 @@ class ForwardedReads:
         return expired
 
     def drop(self) -> list[int]:
-        """Empties a follower's queue of linearizable reads when the leader changes or is lost. Returns the caller's ids
-        of all its reads, oldest first, so that these can be retried.
-        """
+        """Empties the queue when the leader changes or is lost. Returns the contexts of all reads, oldest first."""
         contexts = [context for batch in self._batches for context in batch.contexts] + self._waiting
         self._batches.clear()
         self._waiting = []

@@ -10,9 +10,7 @@ from raftcache.raft.messages import LogEntry, Message, SnapshotMeta
 
 @dataclass(slots=True, frozen=True)
 class HardState:
-    """The term and vote that a replica must persist across a crash. Unlike in etcd, the commit index is not part of
-    it.
-    """
+    """The term and vote, which must survive a crash. Unlike in etcd, the commit index is not part of it."""
 
     term: Term = Term(0)
     vote: ReplicaId = NO_REPLICA
@@ -27,9 +25,7 @@ class ReadState:
     context: int
     index: Index
     time_ms: int = 0
-    """On a follower, the shard time in milliseconds that the leader sent with the read index, by which the read judges
-    expiry. It is 0 on a leader.
-    """
+    """On a follower, the leader's shard time, by which the read judges expiry. It is 0 on a leader."""
 
 
 class RaftRole(IntEnum):
@@ -58,9 +54,7 @@ class Ready:
     """
 
     number: int
-    """The sequence number of this `Ready`. It counts from 1 for each replica, and starts again when the process
-    restarts.
-    """
+    """The sequence number of this `Ready`. Each replica counts from 1 again when the process restarts."""
     hard_state: HardState | None = None
     """The term and vote to persist, or None if neither has changed."""
     entries: list[LogEntry] = field(default_factory=list)
