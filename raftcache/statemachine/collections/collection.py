@@ -54,9 +54,7 @@ class Collection:
         self.stored_footprint = 0
         """The bytes that the collection counted for in a quota when it was read, or 0 if it is new."""
         self._spliced: list[tuple[int, bytes]] = []
-        """The number of each changed page that has been encoded so far, with its splices: the byte edits that turn its
-        old content into the new.
-        """
+        """The part of `EncodedCollection.spliced` that has been encoded so far."""
 
     def length(self) -> int:
         """Returns the number of elements."""
@@ -94,9 +92,7 @@ class Collection:
             yield from tree.encode_leaves(self._spliced)
 
     def encode(self) -> EncodedCollection:
-        """Returns the root and the changed pages, for the log. The collection and its forks must not be used
-        afterwards.
-        """
+        """Returns the root and the changed pages. The collection and its forks must not be used afterwards."""
         spliced = self._spliced
         fields: list[Any] = [self.events, self.seed, self.state]
         footprint = len(self.state)
@@ -120,9 +116,7 @@ def new_collection(value_type: ValueType, collection_id: bytes, source: PageSour
 
 
 def decode_collection(root: bytes, source: PageSource, page_bytes: int) -> Collection:
-    """Returns the collection with this encoded `root`, which reads its pages from `source`. The pages that it changes
-    will have about `page_bytes` bytes.
-    """
+    """Returns the collection with this encoded `root`. Pages that it changes will have about `page_bytes` bytes."""
     type_number, footprint, collection_id, last_number = ROOT_HEAD.unpack_from(root)
     fields = decode_fields(root[ROOT_HEAD.size :])
     pager = Pager(source, page_bytes, last_number, [])
@@ -139,8 +133,6 @@ def length_of_root(root: bytes) -> int:
 
 
 def events_of_root(root: bytes) -> list[bytes]:
-    """Returns the names of the keyspace events, such as `hset`, of the write that has stored this root of
-    a collection.
-    """
+    """Returns the names of the keyspace events, such as `hset`, of the write that stored `root`."""
     events: list[bytes] = decode_fields(root[ROOT_HEAD.size :])[0]
     return events

@@ -49,9 +49,7 @@ class ElementList:
             yield elements
 
     def remove_range(self, lo: int, hi: int, *, left: bool = True) -> None:
-        """Removes the elements at the distances `[lo, hi)` from the left or the right end.
-        It reads few of their pages.
-        """
+        """Removes the elements at the distances `[lo, hi)` from the left or right end. It reads few of their pages."""
         first = lo if left else self._tree.count - hi
         if hi - lo == 1:
             self._tree.remove_at(first)
@@ -63,9 +61,8 @@ class ElementList:
         return self._tree.remove_end(count, first=left)
 
     def remove_equal(self, element: bytes, count_max: int, *, left: bool) -> Iterator[None]:
-        """Removes up to `count_max` elements that equal `element`, beginning at the left end if `left` is set and
-        otherwise at the right. It yields after each page. Adjacent matches are removed as one range, so their pages are
-        not rewritten.
+        """Removes up to `count_max` elements that equal `element`, from the left or the right end on, and yields after
+        each page. Adjacent matches are removed as one range, so their pages are not rewritten.
         """
         distance = adjacent = 0
         while count_max and distance < self._tree.count:

@@ -22,8 +22,7 @@ _CURSOR_END: Final = 1 << 48
 
 
 class FieldMap:
-    """A map of fields to values, both byte strings, that is stored in the first B+tree of a collection. It holds a
-    hash, a set (with empty values), or the scores of a sorted set's members.
+    """A map of fields to values, both byte strings, in the first tree of a collection.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """
@@ -115,9 +114,7 @@ class FieldMap:
         return digest[:_HASH_BYTES] + field
 
     def _add_hashes(self, leaf: Leaf, field: bytes, value: bytes) -> None:
-        """Sets `field` to `value` when that makes the map too large for its only `leaf`. It puts a hash in front of
-        every field, sorts the fields by it, and moves them to pages.
-        """
+        """Sets `field` when the map outgrows its only `leaf`, and moves all fields to pages, sorted by their hashes."""
         self.collection.pager.source.count_added_bytes(leaf.size + len(field) + len(value))
         items = {self._key_of(each): leaf.values[at] for at, each in enumerate(leaf.keys)}
         items[self._key_of(field)] = value
@@ -126,9 +123,7 @@ class FieldMap:
         self._tree.move_to_pages()
 
     def _maybe_drop_hashes(self) -> None:
-        """Removes the hash in front of each field if the last change has shrunk the map from several pages to a single
-        leaf, which is stored with the key.
-        """
+        """Removes the hash in front of each field if the last change has shrunk the map to a single leaf."""
         leaf = self._tree.only_leaf()
         if leaf is not None:
             self._tree.set_only_leaf(_fields_of(leaf.keys), leaf.values.copy())

@@ -25,9 +25,7 @@ class TreeNode:
 
     def __init__(self, keys: list[bytes], size: int, owner: object | None) -> None:
         self.keys = keys
-        """In a leaf, the key of each item. In a branch, the lower bound of each child's keys, which is b"" for the
-        first child.
-        """
+        """In a leaf, the key of each item. In a branch, the lower bound of each child's keys (b"" for the first)."""
         self.size = size
         """The approximate length of the encoded node in bytes, which decides when it splits or merges."""
         self.owner = owner
@@ -37,18 +35,14 @@ class TreeNode:
         self.number = 0
         """The number of the page that stores this node, or 0 if it has none yet or is the top of its tree."""
         self.stored = b""
-        """The stored bytes of this node's page, against which its changes are encoded.
-        They are empty for a new node.
-        """
+        """The stored bytes of this node's page, against which its changes are encoded. A new node has none."""
 
     def item_count(self) -> int:
         """Returns the number of items in this node or below it."""
         raise NotImplementedError
 
     def copy(self, owner: object) -> "TreeNode":
-        """Returns a copy of this node for copy-on-write. The pager with the token `owner` may change the copy in place.
-        It keeps this node's page number, and shares its children.
-        """
+        """Returns a copy that `owner` may change in place. It keeps the page number, and shares the children."""
         raise NotImplementedError
 
     def cut(self, at: int) -> "TreeNode":
@@ -68,19 +62,14 @@ class Leaf(TreeNode):
         self.values = values
 
     def item_count(self) -> int:
-        """Returns the number of items in this leaf."""
         return len(self.keys)
 
     def copy(self, owner: object) -> "Leaf":
-        """Returns a copy of this leaf for copy-on-write. The pager with the token `owner` may change the copy in place.
-        It keeps this leaf's page number.
-        """
         leaf = Leaf(self.keys.copy(), self.values.copy(), self.size, owner)
         leaf.number, leaf.stored = self.number, self.stored
         return leaf
 
     def cut(self, at: int) -> "Leaf":
-        """Removes the items from position `at` on, and returns them as a new leaf without a page."""
         rest = Leaf(self.keys[at:], self.values[at:], 0, self.owner)
         rest.size = leaf_bytes(rest.keys, rest.values)
         self.remove(at, len(self.keys))
@@ -92,7 +81,6 @@ class Leaf(TreeNode):
         del self.keys[lo:hi], self.values[lo:hi]
 
     def fields(self) -> list[Any]:
-        """Returns the keys and values in turn, as the leaf is encoded."""
         return interleave(self.keys, self.values)
 
 
@@ -102,9 +90,7 @@ class Branch(TreeNode):
     """
 
     def __init__(self, level: int, columns: list[Any], children: list[TreeNode | None], owner: object | None) -> None:
-        """Creates a branch from `columns`, which are the lists of its children's bounds, page numbers, counts and
-        footprints.
-        """
+        """`columns` are the lists of the children's bounds, page numbers, counts and footprints."""
         super().__init__(columns[0], 0, owner)
         self.level = level
         """The distance to the leaves: 1 if the children are leaves."""
@@ -119,22 +105,16 @@ class Branch(TreeNode):
         """Each child that is in memory, and None for the others."""
 
     def item_count(self) -> int:
-        """Returns the number of items in all leaves below this branch."""
         return sum(self.counts)
 
     def copy(self, owner: object) -> "Branch":
-        """Returns a copy of this branch for copy-on-write. The pager with the token `owner` may change the copy in
-        place. It keeps this branch's page number, and shares its children.
-        """
         columns = [self.keys.copy(), self.pages.copy(), self.counts.copy(), self.footprints.copy()]
         branch = Branch(self.level, columns, self.children.copy(), owner)
         branch.size, branch.number, branch.stored = self.size, self.number, self.stored
         return branch
 
     def cut(self, at: int) -> "Branch":
-        """Removes the children from position `at` on, and returns them as a new branch without a page. That branch
-        keeps the lower bound of its first child's keys, normally b"", because the parent needs it as the separator.
-        """
+        """The new branch keeps its first child's real bound, not b"", because the parent needs it as the separator."""
         columns = [self.keys[at:], self.pages[at:], self.counts[at:], self.footprints[at:]]
         rest = Branch(self.level, columns, self.children[at:], self.owner)
         rest.measure()
@@ -167,11 +147,10 @@ class Branch(TreeNode):
         self.measure()
 
     def measure(self) -> None:
-        """Recomputes `size`, the approximate bytes of this encoded branch, after its children have changed."""
+        """Recomputes `size` after the children have changed."""
         self.size = CHILD_OVERHEAD_BYTES * len(self.keys) + len(b"".join(self.keys))
 
     def fields(self) -> list[Any]:
-        """Returns the lists of the children's bounds, page numbers, counts and footprints, as the branch is encoded."""
         return [self.keys, self.pages, self.counts, self.footprints]
 
 

@@ -15,9 +15,7 @@ class PageSource:
         raise NotImplementedError
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page of about `size` bytes with that many `items` that stays in memory, such as an inner node of a
-        tree.
-        """
+        """Counts a page of about `size` bytes that stays in memory, such as a branch."""
         raise NotImplementedError
 
     def count_changed_page(self) -> None:
@@ -30,9 +28,7 @@ class PageSource:
 
 
 class ReadOnlyPages(PageSource):
-    """The pages of a collection that is only read, without any limit, such as one in a backup. The function `read` returns
-    a page by its number.
-    """
+    """The pages of a collection that is only read, without any limit, such as one in a backup."""
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self.read_bytes = 0
@@ -40,7 +36,6 @@ class ReadOnlyPages(PageSource):
         self._read = read
 
     def read_page(self, number: int) -> bytes:
-        """Returns the stored page with this number."""
         page = self._read(number)
         self.read_bytes += len(page)
         return page
@@ -50,9 +45,7 @@ class ReadOnlyPages(PageSource):
 
 
 class Pager:
-    """The state that the trees of one collection share while commands read and change it: where stored pages come from,
-    how large a page may be, and which page numbers are used and freed.
-    """
+    """The state that the trees of one collection share while commands read and change it."""
 
     def __init__(self, source: PageSource, page_bytes: int, last_number: int, freed: list[int]) -> None:
         self.source = source
@@ -68,9 +61,7 @@ class Pager:
         """
 
     def fork(self, source: PageSource) -> "Pager":
-        """Returns the pager for a copy-on-write copy of the collection. It starts with this one's used and freed page
-        numbers, and reads pages from `source`. Its trees must copy every existing node before they modify it.
-        """
+        """Returns the pager for a fork of the collection. Its trees must copy every existing node to change it."""
         return Pager(source, self.page_bytes, self.last_number, self.freed.copy())
 
     def new_number(self) -> int:

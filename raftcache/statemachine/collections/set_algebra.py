@@ -14,9 +14,7 @@ from typing import Final
 from raftcache.statemachine.collections.field_map import FieldMap
 
 MEMBER_OVERHEAD_BYTES: Final = 80
-"""The memory that a member takes, beyond its length, while an operation on sets holds it: a `bytes` object and an entry
-of a dictionary.
-"""
+"""The memory that a member takes in a block, beyond its length: a `bytes` object and an entry of a dictionary."""
 
 LOOKUP_COST_MEMBERS: Final = 32
 """The cost of looking up one member in a set, as the number of members that can be read in order in the same time. Each
@@ -40,33 +38,25 @@ class BlockMemory:
         raise NotImplementedError
 
     def hold(self, size: int) -> None:
-        """Adds `size` bytes to the memory that an operation on sets holds. A negative `size` releases memory.
-
-        Raises: `RaftCacheError` beyond a limit.
-        """
+        """Counts `size` more bytes as held, or fewer if it is negative. Raises: `RaftCacheError` beyond a limit."""
         raise NotImplementedError
 
 
 def intersection(sets: list[FieldMap], memory: BlockMemory, wanted: int = 0) -> Iterator[list[bytes]]:
-    """Yields the members that all `sets` have, in short lists. Some lists are empty, so that the caller can pause.
-    `memory` limits the members that are held meanwhile. A caller that will stop after some members passes their number
-    as `wanted`, so that the first ones are found early.
+    """Yields the members that all `sets` have. A caller that will stop after some members passes their number as
+    `wanted`, so that the first ones are found early.
     """
     ordered = sorted(sets, key=_length_of)
     return _filtered(ordered[0], ordered[1:], memory, wanted, common=True)
 
 
 def difference(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
-    """Yields the members of the first of `sets` that none of the others has, in short lists. Some lists are empty, so
-    that the caller can pause. `memory` limits the members that are held meanwhile.
-    """
+    """Yields the members of the first of `sets` that none of the others has."""
     return _filtered(sets[0], [each for each in sets[1:] if each.length()], memory, 0, common=False)
 
 
 def union(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
-    """Yields each member of any of `sets` once, in short lists. Some lists are empty, so that the caller can pause. The
-    members of all sets but the largest must fit into `memory`.
-    """
+    """Yields each member of any of `sets` once. The members of all sets but the largest must fit into `memory`."""
     ordered = sorted(sets, key=_length_of)
     block: dict[bytes, None] = {}
     for each in ordered[:-1]:
@@ -82,11 +72,9 @@ def union(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
 def _filtered(
     first: FieldMap, others: list[FieldMap], memory: BlockMemory, wanted: int, *, common: bool
 ) -> Iterator[list[bytes]]:
-    """Yields the members of `first` that all `others` have if `common` is set, and otherwise those that none of them
-    has.
+    """Yields the members of `first` that all `others` have if `common` is set, and otherwise those that none has.
 
-    It holds one block of `first`'s members in memory at a time. Unless `wanted` is 0, the first block has only about
-    `wanted` members, and each further block four times as many as the one before.
+    Unless `wanted` is 0, the first block has about `wanted` members, and each further one four times as many.
     """
     bytes_max = memory.block_bytes_max()
     block: dict[bytes, None] = {}
@@ -158,7 +146,7 @@ def _take(block: dict[bytes, None], members: list[bytes]) -> list[bytes]:
 
 
 def _bytes_of(members: list[bytes]) -> int:
-    """Returns the bytes of memory that `members` of a set take as the keys of a dictionary."""
+    """Returns the bytes of memory that `members` take in a block."""
     size = MEMBER_OVERHEAD_BYTES * len(members)
     for member in members:
         size += len(member)
@@ -166,5 +154,4 @@ def _bytes_of(members: list[bytes]) -> int:
 
 
 def _length_of(members: FieldMap) -> int:
-    """Returns the number of members of a set."""
     return members.length()

@@ -28,8 +28,7 @@ ScoredChunk = tuple[list[bytes], list[float]]
 
 
 class SortedSet:
-    """A sorted set that is stored in the two B+trees of a collection: one by member, and one by score. The *rank* of a
-    member is its position in the order of the scores, from 0.
+    """A collection that is used as a sorted set. The *rank* of a member is its position by score, from 0.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """

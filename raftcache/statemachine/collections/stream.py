@@ -59,15 +59,11 @@ class EntryStream:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
 
     def remove_oldest(self, count: int) -> Iterator[None]:
-        """Removes the first `count` entries, which must exist, and yields between the parts of a long removal. It reads
-        hardly any of them.
-        """
+        """Removes the first `count` entries, which must exist, and reads few of them. A long removal yields."""
         return self._tree.remove_end(count, first=True)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
-        """Sets the stream's last id, highest deleted id and count of added entries, and stores them in the collection.
-        No entry's id may be above `last_id`.
-        """
+        """Sets the stream's state, and stores it in the collection. No entry's id may be above `last_id`."""
         self.last_id, self.max_deleted_id, self.entries_added = last_id, max_deleted_id, entries_added
         self.collection.state = last_id + max_deleted_id + entries_added.to_bytes(8, "big")
 

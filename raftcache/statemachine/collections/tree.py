@@ -59,9 +59,7 @@ Chunk = tuple[list[bytes], list[bytes]]
 
 
 class _Place:
-    """The place of one item in a tree, or the place at which it would be inserted.
-    It is valid until the tree changes.
-    """
+    """The place of one item in a tree, or where it would be inserted. It is valid until the tree changes."""
 
     def __init__(self, path: list[int], leaf: Leaf, at: int) -> None:
         self.path = path
@@ -76,10 +74,13 @@ class _Place:
 
 
 class CountedTree:
-    """A sequence of items, each a key and a value, in which an item is found by its key or its position in O(log n).
+    """A sequence of items that are found by key or by rank.
 
     The methods that take a key require the items to be sorted by unique keys. Every method may raise what the pager's
     `PageSource` raises, after which the tree must be discarded.
+
+    A node is *owned* if the tree may change it in place. The argument `edge` is -1 after an insertion at the tree's
+    beginning, 1 after one at its end, and otherwise 0.
     """
 
     def __init__(self, pager: Pager, top: TreeNode, count: int) -> None:
@@ -95,9 +96,7 @@ class CountedTree:
         return CountedTree(pager, self._top, self.count)
 
     def only_leaf(self) -> Leaf | None:
-        """Returns the leaf that holds all items if the tree has no pages, and otherwise None. The caller must not
-        change it.
-        """
+        """Returns the leaf that holds all items, or None if the tree has pages. The caller must not change it."""
         return self._top if isinstance(self._top, Leaf) else None
 
     # --- By key -------------------------------------------------------------------------------------------------------
@@ -144,9 +143,7 @@ class CountedTree:
         self._insert(self._find_rank(rank), key, value)
 
     def set_at(self, rank: int, value: bytes) -> bytes:
-        """Replaces the value of the item at position `rank`, and returns the old value.
-        `rank` must be in `[0, count)`.
-        """
+        """Replaces the value of the item at `rank`, which must be in `[0, count)`, and returns the old value."""
         return self._overwrite(self._find_rank(rank), value)
 
     def remove_at(self, rank: int) -> Item:
@@ -164,9 +161,7 @@ class CountedTree:
             self._rebalance_top(0)
 
     def remove_end(self, count: int, *, first: bool) -> Iterator[None]:
-        """Removes `count` items from the beginning of the tree if `first` is set, and otherwise from its end. It yields
-        between the steps of a long removal.
-        """
+        """Removes the `first` or else the last `count` items, and yields between the steps of a long removal."""
         step = max(REMOVED_AT_ONCE_MAX, count // _REMOVAL_STEPS_MAX)
         while count:
             part = min(step, count)
@@ -290,7 +285,6 @@ class CountedTree:
     # --- Changing -----------------------------------------------------------------------------------------------------
 
     def _insert(self, place: _Place, key: bytes, value: bytes) -> None:
-        """Inserts an item at `place`."""
         size = ITEM_OVERHEAD_BYTES + len(key) + len(value)
         self._pager.source.count_added_bytes(size)
         branches, leaf = self._own_path(place, 1)
@@ -325,9 +319,7 @@ class CountedTree:
         return key, value
 
     def _own_path(self, place: _Place, added: int) -> tuple[list[Branch], Leaf]:
-        """Copies the nodes from the top down to `place` as necessary, so that this tree may change them in place, and
-        adds `added` to their counts of items. Returns the branches on that path and the leaf.
-        """
+        """Makes the nodes from the top down to `place` owned, adds `added` to their item counts, and returns them."""
         node = self._top = self._owned(self._top)
         branches: list[Branch] = []
         for at in place.path:
@@ -341,9 +333,7 @@ class CountedTree:
         return branches, node
 
     def _owned(self, node: TreeNode) -> TreeNode:
-        """Returns `node` if it is private to this tree, and otherwise a private copy (copy-on-write). Only private
-        nodes may be modified, because the others may be shared with a fork.
-        """
+        """Returns `node` if it is owned, and otherwise an owned copy, because a fork may share it."""
         pager = self._pager
         if node.owner is pager.owner:
             return node
@@ -353,16 +343,12 @@ class CountedTree:
         return node.copy(pager.owner)
 
     def _owned_child(self, branch: Branch, at: int) -> TreeNode:
-        """Returns the child of `branch` at position `at`, after replacing it by a private copy unless it is one
-        (copy-on-write). `branch` must already be private to this tree, not shared with a fork.
-        """
+        """Makes the child at position `at` owned, and returns it. `branch` must be owned."""
         child = branch.children[at] = self._owned(self._child(branch, at))
         return child
 
     def _remove_below(self, node: TreeNode, lo: int, hi: int) -> None:
-        """Removes the items at the positions `[lo, hi)` of the subtree under `node`, counted from its first item. It
-        modifies `node`, which must be this tree's private copy and not shared with a fork.
-        """
+        """Removes the items at the positions `[lo, hi)` within the subtree of `node`, which must be owned."""
         if isinstance(node, Leaf):
             node.remove(lo, hi)
             return
@@ -401,9 +387,8 @@ class CountedTree:
     # --- Splitting and merging ----------------------------------------------------------------------------------------
 
     def _rebalance(self, branches: list[Branch], path: list[int], edge: int) -> None:
-        """Splits, merges or drops nodes as their sizes require, from a changed leaf up. `branches` are the leaf's
-        ancestors from the top down, all private copies of this tree, and `path` has the position of the child to follow
-        in each. `edge` is -1 after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
+        """Splits, merges or drops nodes as their sizes require, from a changed leaf up. `path` leads to the leaf
+        through `branches`, which must be owned.
         """
         for depth in range(len(branches) - 1, -1, -1):
             branch, at = branches[depth], path[depth]
@@ -418,9 +403,7 @@ class CountedTree:
         self._rebalance_top(edge)
 
     def _rebalance_top(self, edge: int) -> None:
-        """Adds a level above a top node that is too large, and removes those levels that have only one small child.
-        `edge` is -1 after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
-        """
+        """Adds a level above a top node that is too large, and removes those levels that have only one small child."""
         pager = self._pager
         while self._top.size > pager.page_bytes and (
             isinstance(self._top, Leaf) or len(self._top.keys) >= _SPLIT_CHILDREN_MIN
@@ -434,9 +417,7 @@ class CountedTree:
         self._top = top if top.keys else Leaf([], [], 0, pager.owner)
 
     def _add_level(self, edge: int) -> None:
-        """Puts a new branch above the top node, and splits that node if it is too large. `edge` is -1 after an
-        insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
-        """
+        """Puts a new branch above the top node, and splits that node if it is too large."""
         top = self._owned(self._top)
         above = self._top = Branch(top.level + 1 if isinstance(top, Branch) else 1, [[], [], [], []], [], top.owner)
         above.insert(0, b"", top)
@@ -444,12 +425,10 @@ class CountedTree:
         self._maybe_split(above, 0, edge)
 
     def _maybe_split(self, branch: Branch, at: int, edge: int) -> bool:
-        """Splits the child of `branch` at position `at` until each part fits into a page or has too few items or
-        children to split, and returns whether it did. Both nodes must be this tree's private copies, not shared with a
-        fork.
+        """Splits the child at position `at` until each part fits into a page or cannot be split, and returns whether it
+        did. `branch` and the child must be owned.
 
-        `edge` is -1 after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0. Unless it is
-        0, only the outermost item or child is split off, so that the pages of a queue are full.
+        At an `edge`, only the outermost item or child is split off, so that the pages of a queue are full.
         """
         left = branch.children[at]
         assert left is not None, "a changed child is in memory"
@@ -473,10 +452,7 @@ class CountedTree:
         return True
 
     def _maybe_merge(self, branch: Branch, at: int) -> None:
-        """Merges the child of `branch` at position `at` with a neighbour, if the child fills less than a quarter of a
-        page and both fit into one. It modifies `branch`, which must be this tree's private copy and not shared with a
-        fork.
-        """
+        """Merges the child at `at` with a neighbour if it is small and both fit into a page. `branch` must be owned."""
         page_bytes, child = self._pager.page_bytes, self._child(branch, at)
         if 4 * child.size >= page_bytes:
             return
@@ -500,9 +476,7 @@ class CountedTree:
             return
 
     def _is_large_leaf(self, branch: Branch, at: int) -> bool:
-        """Returns whether the child of `branch` at position `at` is a leaf that is larger than a page, because its only
-        item is. If `branch` records a size of over two pages for it, the leaf is not even read.
-        """
+        """Returns whether the child at `at` is a leaf larger than a page. One of over two pages is not even read."""
         if branch.level > 1:
             return False
         if branch.children[at] is None and branch.footprints[at] > node_footprint(2 * self._pager.page_bytes):
@@ -524,9 +498,8 @@ class CountedTree:
         return [0, top.fields()], node_footprint(top.size)
 
     def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
-        """Encodes the changed leaves and frees their memory, so that `encode` has little left to do. For each it
-        appends to `spliced` the page's number and the byte edits that turn its old content into the new. It yields
-        after the leaves of each branch. Only `encode` may be called afterwards.
+        """Encodes the changed leaves into `spliced` and frees their memory, so that `encode` has little left to do. It
+        yields after the leaves of each branch. Only `encode` may be called afterwards.
         """
         branches = [self._top]
         while branches:
@@ -541,10 +514,7 @@ class CountedTree:
             yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Encodes the changed nodes below `branch`. For each it appends to `spliced` the page's number and the byte
-        edits that turn its old content into the new. Returns the bytes that all nodes below `branch` count for in a
-        quota.
-        """
+        """Encodes the changed nodes below `branch` into `spliced`, and returns the footprint of all nodes below it."""
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:
                 below = self._encode_children(child, spliced) if isinstance(child, Branch) else 0
@@ -568,8 +538,7 @@ def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
 
 
 def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
-    """Decides which half of a split node keeps the node's stored page. Returns True for `right`, which was just cut off
-    from `left`. The page goes to the half for which fewer bytes change.
+    """Returns whether the stored page of a split node goes to its `right` half, because fewer bytes change then.
 
     A large item always keeps its page. Otherwise inserting an item beside it would write both, which may exceed the
     size of a commit.
