@@ -38,9 +38,7 @@ class CopyTracker:
         return self.cursor == _END
 
     def on_changed(self, record_key: bytes, size: int, is_new: bool) -> None:
-        """Notes that the record under `record_key` was deleted, or was written and now has `size` bytes. `is_new`
-        says that it did not exist before.
-        """
+        """Notes that a record was deleted, or now has `size` bytes. `is_new` says that it did not exist before."""
         if is_new or record_key < self.cursor or record_key in self.changed:
             cost = RECORD_COST_BYTES + size
             self.changed_bytes += cost - self.changed.get(record_key, 0)

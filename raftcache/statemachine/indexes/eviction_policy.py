@@ -25,10 +25,7 @@ from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of queues for backfilled keys of which only the last write is known.
-
-The ages within one queue differ by a fifth.
-"""
+"""The number of queues for the keys that are backfilled by age. The ages within one queue differ by a fifth."""
 COPIED: Final = AGES
 """The number of LRU's queue for the keys that are backfilled from another replica's order."""
 CHOSEN: Final = AGES + 1
@@ -52,20 +49,14 @@ _QUEUE_SHIFT: Final = 2
 
 
 class EvictionPolicy:
-    """The order in which to evict the keys of one namespace.
-
-    This base class evicts the least recently used key first (LRU).
-    """
+    """The order in which to evict the keys of one namespace. This base class is LRU."""
 
     def __init__(self) -> None:
         self.queues = KeyQueues(MAIN + 1)
         self.complete = False
         """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
-        """How many older keys were backfilled.
-
-        Until the policy is complete, the leader lowers it by the victims that it chooses.
-        """
+        """The number of backfilled keys. Until the policy is complete, the leader subtracts the victims it chooses."""
 
     def on_write(self, key: bytes) -> None:
         """Records a use of `key`, and starts to track the key if it is new."""
@@ -94,33 +85,19 @@ class EvictionPolicy:
     # --- Backfill -----------------------------------------------------------------------------------------------------
 
     def add_found(self, key: bytes, age: int) -> None:
-        """Starts to track a key that was stored before this policy was created, and last written `age` revisions
-        (writes of the shard) before that.
-
-        Such keys are evicted before all keys seen in use, the oldest first.
-        """
+        """Backfills a key that was last written `age` revisions before this policy was created."""
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
     def score(self, key: bytes) -> int:
-        """Returns a small number with what the policy knows of a tracked key beside its position, for copying the order
-        to another replica. For LRU it is 0.
-        """
+        """Returns what `add_copied` on another replica needs to know of a tracked key, beside its position."""
         return 0
 
     def add_copied(self, key: bytes, score: int) -> None:
-        """Starts to track the next key of an eviction order that another replica has sent, so that a new policy need
-        not start cold.
-
-        `score` is what the sender's method `score` returned for the key. LRU ignores it.
-        """
+        """Backfills the next key of another replica's eviction order, so that a new policy need not start cold."""
         self._backfill(key, COPIED)
 
     def _backfill(self, key: bytes, queue: int) -> None:
-        """Adds a key that is older than this policy to the eviction queue number `queue`, and counts it in
-        `backfilled`.
-
-        It does nothing if the policy tracks the key already.
-        """
+        """Adds a key that is older than this policy to `queue`, unless the policy tracks it already."""
         if self.queues.handle_of(key) == NO_HANDLE:
             self.queues.add(key, queue)
             self.backfilled += 1
@@ -148,10 +125,7 @@ class S3FifoPolicy(EvictionPolicy):
             self.queues.add(key, MAIN if self._ghosts.take(key) else SMALL)
 
     def on_read(self, key: bytes) -> bool:
-        """Counts a use of `key` if the policy tracks it, and returns whether it does.
-
-        A key that was about to be evicted goes to the main queue instead.
-        """
+        """Counts a use of a tracked key. A key that was about to be evicted goes to the main queue instead."""
         queues = self.queues
         handle = queues.handle_of(key)
         if handle == NO_HANDLE:
@@ -179,10 +153,7 @@ class S3FifoPolicy(EvictionPolicy):
         queues.discard(key)
 
     def victims(self, most: int) -> list[bytes]:
-        """Returns the next `most` keys to evict, in order, or all keys if there are fewer. It does not remove them.
-
-        They remain the next victims until they are used or removed.
-        """
+        """Returns the next victims, which stay chosen until they are used or removed."""
         queues = self.queues
         chosen = queues.count - queues.lengths[SMALL] - queues.lengths[MAIN]
         for _ in range(min(most, queues.count) - chosen):
@@ -190,12 +161,11 @@ class S3FifoPolicy(EvictionPolicy):
         return queues.first(most, end=SMALL)
 
     def _choose_victim(self) -> None:
-        """Chooses one key to evict, and moves it to the queue `CHOSEN`. That is the oldest key without uses in the
-        small or the main queue; the used keys before it move to the end of the main queue. The two queues must not both
-        be empty.
+        """Moves the oldest unused key of the small or the main queue to `CHOSEN`, and the used keys before it to the
+        end of the main queue. The two queues must not both be empty.
 
-        Such moves have a budget (`MOVES_PER_VICTIM`). Once it is spent, the oldest key is chosen even if it was used,
-        from the small queue if possible.
+        Once the budget of moves is spent, the oldest key is chosen even if it was used, from the small queue if
+        possible.
         """
         queues, lengths = self.queues, self.queues.lengths
         small_max = max(1, (lengths[SMALL] + lengths[MAIN]) * SMALL_PERCENT // 100)
@@ -215,25 +185,17 @@ class S3FifoPolicy(EvictionPolicy):
             self._remember(queues.key_of(handle))
 
     def _remember(self, key: bytes) -> None:
-        """Adds a key that is evicted from the small queue to the ghost queue, so that it goes to the main queue if it
-        is written again soon.
-        """
+        """Adds a key that is evicted from the small queue to the ghost queue."""
         lengths = self.queues.lengths
         self._ghosts.add(key, (lengths[SMALL] + lengths[MAIN]) * (100 - SMALL_PERCENT) // 100)
 
     def score(self, key: bytes) -> int:
-        """Returns the queue and the use count of a tracked key as one small number, for copying the eviction order to
-        another replica.
-        """
+        """Returns the queue and the use count of a tracked key as one small number."""
         handle = self.queues.handle_of(key)
         return max(0, self.queues.queue_of(handle) - CHOSEN) << _QUEUE_SHIFT | self.queues.marks[handle]
 
     def add_copied(self, key: bytes, score: int) -> None:
-        """Starts to track the next key of an eviction order that another replica has sent, with the queue and the use
-        count that `score` names.
-
-        A key that was used here since this policy was created keeps the better queue and the higher count.
-        """
+        """Backfills a key by its `score`. One that is tracked already keeps the better queue and the higher count."""
         queues, queue = self.queues, min(MAIN, CHOSEN + (max(0, score) >> _QUEUE_SHIFT))
         self._backfill(key, queue)
         handle = queues.handle_of(key)

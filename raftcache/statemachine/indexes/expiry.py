@@ -13,29 +13,20 @@ from raftcache.statemachine.model.records import Records
 
 EXTEND_RECORDS: Final = 512
 EXTEND_BYTES: Final = 2 << 20
-"""The most bytes of records that one `ExpiryIndex.extend` reads.
-
-This limit, like `EXTEND_RECORDS`, takes about 1 ms.
-"""
+"""The most bytes of records that one `extend` reads. This limit, like `EXTEND_RECORDS`, takes about 1 ms."""
 
 
 class ExpiryIndex:
-    """The in-memory index of a shard's keys that have a TTL, by namespace and ordered by expiry.
-
-    `KeyTable` updates it with every write, and the leader uses it to find expired keys.
-    """
+    """A shard's keys with a TTL, by namespace and ordered by expiry. `KeyTable` updates it with every write."""
 
     def __init__(self, records: Records, namespaces: list[int]) -> None:
-        """Creates an empty in-memory index of the keys with a TTL.
-
-        Calls of `extend` then fill it from the stored `records` of `namespaces`, in that order.
-        """
+        """Creates an empty index, which `extend` fills from the `records` of `namespaces`, in that order."""
         self._records = records
         self._orders: dict[int, ScoredKeySet] = {}
         self._unindexed = [(namespace, data_prefix(namespace)) for namespace in namespaces]
         """The namespaces that `extend` still has to read, each with the record key at which to continue."""
         self.leased: dict[tuple[int, bytes], int] = {}
-        """Maps (namespace, key) to the expiry in milliseconds of shard time, for each key that has both a TTL and a lease."""
+        """The expiry, in shard time, of each `(namespace, key)` that has both a TTL and a lease."""
         self.added = 0
         """How many keys without a TTL have got one since the state was loaded. Removal must keep up with this rate."""
 
@@ -74,12 +65,7 @@ class ExpiryIndex:
         return not self._unindexed
 
     def extend(self) -> None:
-        """Adds the keys with a TTL among the next few stored records to the index.
-
-        After a state is loaded, call it until `complete` is true.
-
-        Raises: `Corruption`.
-        """
+        """Indexes the next few stored records. After a load, call it until `complete`. Raises: `Corruption`."""
         namespace, begin = self._unindexed[0]
         order, size = self.of(namespace), 0
         for count, (record_key, record) in enumerate(self._records.scan(begin, data_prefix(namespace + 1))):

@@ -31,15 +31,9 @@ from raftcache.statemachine.model.records import Records
 
 KEYS_END: Final = table_end(TABLE_DATA)
 BLOCK_KEYS: Final = 32
-"""The number of keys in a new block of fingerprints.
-
-A key takes 2 bytes and a block about 150, so small blocks waste memory.
-"""
+"""The number of keys in a new block. A key takes 2 bytes and a block about 150, so small blocks waste memory."""
 BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
-"""The number of keys at which a block of fingerprints is split.
-
-Larger blocks would slow scans, which read two blocks.
-"""
+"""The number of keys at which a block is split. Larger blocks would slow scans, which read two blocks."""
 PICK_BLOCKS_MAX = 256
 """The most blocks that `pick_random` counts.
 
@@ -50,11 +44,7 @@ _digest: Final = xxh3_64_intdigest
 
 
 class Fingerprints:
-    """An in-memory set of 16-bit hashes of all stored keys, used to check that a key reported as absent really is
-    absent.
-
-    All keys here are record keys, which include the table and namespace prefix.
-    """
+    """The fingerprints of all stored keys. Keys here are record keys, with their table and namespace prefix."""
 
     def __init__(self, records: Records) -> None:
         self._records = records
@@ -71,27 +61,19 @@ class Fingerprints:
         All keys without a fingerprint yet count as one block.
         """
         self.removed_together = 0
-        """The most keys removed from any one block since `forget_removals`.
-
-        It tells an emptied range from scattered removals.
-        """
+        """The highest count in `_removed`. It tells an emptied range of keys from scattered removals."""
 
     def __len__(self) -> int:
-        """Returns the number of keys whose hash is in this set. It takes time linear in the number of blocks."""
+        """Returns the number of fingerprints, in time linear in the number of blocks."""
         return sum(map(len, self._prints))
 
     @property
     def complete(self) -> bool:
-        """Whether the hash of every stored key is in this set, so that every lookup miss can be checked.
-
-        It is false while `extend` is still catching up after the state was loaded.
-        """
+        """Whether `extend` has reached every stored key, so that every lookup miss can be checked."""
         return self._end == KEYS_END
 
     def extend(self, keys_max: int) -> None:
-        """Reads up to `keys_max` more of the keys that were stored before the state was loaded, and adds their
-        fingerprints (16-bit hashes), so that lookup misses among them can be checked.
-        """
+        """Fingerprints up to `keys_max` more of the stored keys."""
         assert not self.complete, "all keys are covered"
         keys = self._records.keys(self._end, KEYS_END, keys_max)
         begin, self._end = self._end, keys[-1] + b"\0" if len(keys) == keys_max else KEYS_END
@@ -100,11 +82,7 @@ class Fingerprints:
         self._prints += prints
 
     def check_absent(self, key: bytes) -> None:
-        """Confirms that `key`, which a lookup did not find, really is absent, by consulting the in-memory hashes of all
-        written keys.
-
-        Raises: `Corruption` if the key was written and the damaged store hides it.
-        """
+        """Confirms that `key`, which a lookup did not find, is absent. Raises: `Corruption` if the store hides it."""
         if key < self._end:
             at = bisect_right(self._starts, key) - 1
             if chr(_digest(key) & 0xFFFF) in self._prints[at] and key in self._read_block(at):
@@ -137,11 +115,7 @@ class Fingerprints:
         return found
 
     def add(self, key: bytes) -> None:
-        """Adds the fingerprint (a 16-bit hash) of a key that is about to be created, so that it is noticed if the store
-        ever loses the key.
-
-        Raises: `Corruption` if the key already exists and the store hid it from the lookup.
-        """
+        """Fingerprints a key that is about to be created. Raises: `Corruption` if it exists, hidden by the store."""
         if key >= self._end:
             return
         at = bisect_right(self._starts, key) - 1
@@ -156,9 +130,7 @@ class Fingerprints:
         self._prints[at] += fingerprint
 
     def remove(self, key: bytes) -> None:
-        """Removes the fingerprint (the 16-bit hash that says the key exists) of a key that is being deleted, and merges
-        blocks of fingerprints that have become small.
-        """
+        """Removes the fingerprint of a key that is being deleted, and merges blocks that have become small."""
         if key >= self._end:
             self._count_removed(KEYS_END, 1)
             return
@@ -173,16 +145,11 @@ class Fingerprints:
                     return
 
     def forget_removals(self) -> None:
-        """Resets the counts of keys removed from each range of adjacent keys, and their maximum `removed_together`.
-
-        It is called when the buffered deletions begin to be written to the store.
-        """
+        """Resets the counts of removed keys. Call it when the write-back of their tombstones begins."""
         self._removed, self.removed_together = {}, 0
 
     def _count_removed(self, start: bytes, count: int) -> None:
-        """Adds `count` to the keys removed from the block of adjacent keys that begins at `start`, and updates
-        `removed_together`, the highest count of any block.
-        """
+        """Adds `count` to the keys removed from the block that begins at `start`."""
         total = self._removed[start] = self._removed.get(start, 0) + count
         self.removed_together = max(self.removed_together, total)
 
@@ -207,10 +174,7 @@ class Fingerprints:
         return lo
 
     def _read_block(self, at: int) -> list[bytes]:
-        """Reads and returns the stored keys of block number `at`, which is a range of a few dozen adjacent keys.
-
-        Raises: `Corruption` if they do not match the hashes that were kept in memory for that range.
-        """
+        """Returns the stored keys of block `at`. Raises: `Corruption` if they do not match its fingerprints."""
         prints = self._prints[at]
         # Read at most one key too many, because a damaged tree may contain a cycle.
         keys = self._records.keys(self._starts[at], self._end_of(at), len(prints) + 1)
@@ -223,16 +187,12 @@ class Fingerprints:
 
 
 def _prints(keys: list[bytes]) -> str:
-    """Returns the fingerprints (16-bit hashes) of `keys`, as a string with one character for each key."""
+    """Returns the fingerprints of `keys`, one character for each."""
     return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
 
 def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
-    """Cuts the sorted `keys` into blocks of `BLOCK_KEYS`, at least one.
-
-    Returns the lower bound of each block, which is `start` for the first, and each block's 16-bit key hashes as a
-    string.
-    """
+    """Cuts the sorted `keys` into one or more blocks, and returns their lower bounds and their fingerprints."""
     starts = [start, *keys[BLOCK_KEYS::BLOCK_KEYS]]
     return starts, [_prints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
 
@@ -243,18 +203,11 @@ def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:
 
 
 def _compare(keys: list[bytes], prints: str) -> None:
-    """Raises `Corruption` unless the `keys` that were read from the store match `prints`, the 16-bit hashes of the keys
-    that were written.
-
-    Only count and sum are compared, because the hashes have no order.
-    """
+    """Raises `Corruption` unless `keys` match `prints`. These have no order, so only count and sum are compared."""
     if len(keys) != len(prints) or (sum(map(_digest, keys)) - sum(map(ord, prints))) & 0xFFFF:
         raise _hidden_keys_error(f"{len(keys)} are found where {len(prints)} were written, or they are others")
 
 
 def _hidden_keys_error(how: str) -> Corruption:
-    """Returns the `Corruption` error for a damaged store that does not find keys which were written to it.
-
-    `how` describes the symptom.
-    """
+    """Returns the error for a store that hides keys. `how` describes the symptom."""
     return Corruption(f"the live state hides keys: {how}")

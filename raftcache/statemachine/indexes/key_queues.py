@@ -36,13 +36,11 @@ class KeyQueues:
 
     def __init__(self, queues: int) -> None:
         self.count = 0
-        """The number of keys that the eviction policy tracks, in all of its queues together."""
+        """The number of keys in all queues."""
         self.lengths = [0] * queues
-        """The number of keys in each of the eviction policy's queues, by queue number."""
+        """The number of keys in each queue."""
         self.marks = array("B", bytes(queues))
-        """One byte for each tracked key, indexed by the key's handle, which the eviction policy uses as it likes. It is
-        0 for a new key.
-        """
+        """One byte for each handle, which the eviction policy uses as it likes. It is 0 for a new key."""
         self._queues = array("B", range(queues))
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
@@ -52,16 +50,14 @@ class KeyQueues:
         self._buckets = array("I", [NO_HANDLE])
         """The first handle in each bucket of the hash table."""
         self._bucket_mask = 1
-        """The mask of the hash bits that select a bucket. If that bucket does not exist yet, the mask's highest bit is
-        ignored (linear hashing).
-        """
+        """The bits of a hash that choose its bucket. The highest is dropped if that bucket does not exist yet."""
         self._next = array("I", [NO_HANDLE] * queues)
         """For each handle the next one in its bucket, or for a free handle the next free one."""
         self._free = NO_HANDLE
         """The first of the handles that were discarded and can be used again."""
 
     def handle_of(self, key: bytes) -> int:
-        """Returns the handle (array index) of `key`, or `NO_HANDLE` if the key is in no queue."""
+        """Returns the handle of `key`, or `NO_HANDLE` if the key is in no queue."""
         wanted = hash(key) & _HASH_MASK
         handle = self._buckets[self._bucket_of(wanted)]
         while handle != NO_HANDLE and self._hashes[handle] != wanted:
@@ -119,9 +115,7 @@ class KeyQueues:
         self.count -= 1
 
     def first(self, most: int, *, end: int) -> list[bytes]:
-        """Returns up to `most` keys of the queues below the number `end`, queue by queue and oldest first within
-        each.
-        """
+        """Returns up to `most` keys of the queues `[0, end)`, queue by queue and oldest first within each."""
         keys: list[bytes] = []
         for queue in range(end):
             if self.lengths[queue]:
@@ -146,13 +140,13 @@ class KeyQueues:
                 handle = newer[handle]
 
     def _set_key(self, handle: int, escaped: bytes) -> None:
-        """Stores an escaped key, or the empty one, as the key with this handle (array index)."""
+        """Stores an escaped key, or the empty one, under `handle`."""
         keys = self._pages[handle // PAGE_KEYS].split(SEPARATOR)
         keys[handle % PAGE_KEYS] = escaped
         self._pages[handle // PAGE_KEYS] = SEPARATOR.join(keys)
 
     def _link(self, handle: int, queue: int) -> None:
-        """Inserts the key with this handle (array index) at the newest end of the linked list of `queue`."""
+        """Inserts `handle` at the newest end of `queue`."""
         newest = self._older[queue]
         self._older[handle] = newest
         self._newer[handle] = self._queues[handle] = queue
@@ -160,7 +154,7 @@ class KeyQueues:
         self.lengths[queue] += 1
 
     def _unlink(self, handle: int) -> None:
-        """Takes the key with this handle (array index) out of its queue's linked list. The handle stays allocated."""
+        """Takes `handle` out of its queue. It stays allocated."""
         older, newer = self._older[handle], self._newer[handle]
         self._newer[older] = newer
         self._older[newer] = older
@@ -174,15 +168,13 @@ class KeyQueues:
         return bucket if bucket < len(self._buckets) else bucket & (self._bucket_mask >> 1)
 
     def _add_to_bucket(self, handle: int) -> None:
-        """Puts this handle (array index) at the front of the bucket that its hash selects."""
+        """Puts `handle` at the front of the bucket that its hash selects."""
         bucket = self._bucket_of(self._hashes[handle])
         self._next[handle] = self._buckets[bucket]
         self._buckets[bucket] = handle
 
     def _grow(self) -> None:
-        """Adds one free handle to all arrays, and one bucket to the hash table, which takes over half of the keys of
-        an older bucket. There must be no free handle.
-        """
+        """Adds one free handle, and one bucket that takes half the keys of an older one. No handle may be free yet."""
         self._free = len(self._hashes)
         for column in (self.marks, self._queues, self._older, self._newer, self._hashes, self._next):
             column.append(0)

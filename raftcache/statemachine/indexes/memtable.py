@@ -98,11 +98,7 @@ class SortedKeyRuns:
 
 
 class Memtable:
-    """A write buffer in memory in front of an ordered key-value store, with the same interface (`Records`).
-
-    Writes go to the *active* table. `freeze` sets that aside as the *frozen* table, which `write_back` then moves to
-    the store in key order.
-    """
+    """A write buffer in front of a `Records` store, with the same interface."""
 
     def __init__(self, stored: Records, checksums: RecordChecksums | None = None) -> None:
         """`checksums` may be left out if `stored` has no records of keys yet."""
@@ -111,7 +107,7 @@ class Memtable:
         self.active: dict[bytes, bytes | None] = {}
         """The records written since the last `freeze`, by key. None is the tombstone of a removed key."""
         self.active_bytes = 0
-        """The approximate bytes of memory taken by the recent writes that are not yet frozen for a flush to disk."""
+        """The approximate memory of the active table."""
         self.removed = 0
         """The number of tombstones in the active table. Range reads have to skip each of them."""
         self.frozen: dict[bytes, bytes | None] = {}
@@ -128,12 +124,7 @@ class Memtable:
         return record if record is not None else self.get_below_active(key)
 
     def get_below_active(self, key: bytes) -> bytes | None:
-        """Returns the record of `key`, or None, for a caller that has found none in the active table (the newest
-        buffered writes).
-
-        It looks in the frozen table (older buffered writes) and then in the store, unless the active table has a
-        tombstone for the key.
-        """
+        """Like `get`, for a caller that has found no record of `key` in the active table."""
         if key in self.active:
             return None
         if key in self.frozen:
@@ -157,24 +148,17 @@ class Memtable:
                 _ = record[-1]
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Buffers a write of `value` under `key` in memory.
-
-        Reads see it at once, and it reaches the store with a later `write_back`.
-        """
         self.set(key, value)
 
     def delete(self, key: bytes) -> bool:
-        """Removes the record under `key`, and returns whether there was one."""
         found = self.get(key) is not None
         if found:
             self.set(key, None)
         return found
 
     def set(self, key: bytes, record: bytes | None, replaced: bytes | None = None) -> None:
-        """Buffers a write of `record` under `key` in memory.
-
-        None writes a tombstone, which hides the stored record and later deletes it. In the data table, `replaced` must
-        be the record that a read returns until now.
+        """Writes `record`, or a tombstone if it is None, to the active table. For a key of the data table, `replaced`
+        must be the record that a read returns until now.
         """
         old = self.active.get(key)
         if old is not None:
@@ -193,10 +177,6 @@ class Memtable:
         self.active[key] = record
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yields `(key, record)` for the keys in `[lo, hi)`, ascending, merged from memory and the store.
-
-        A `hi` of None means no upper bound. The caller must not write during the iteration.
-        """
         stored = self.stored.scan(lo, hi)
         following = next(stored, None)
         for key in self._recent_keys(lo, hi):
@@ -215,7 +195,6 @@ class Memtable:
             following = next(stored, None)
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """Returns the first `most` keys in `[lo, hi)`, ascending, merged from memory and the store."""
         if not self.active and not self.frozen:
             return self.stored.keys(lo, hi, most)
         found: list[bytes] = []
@@ -241,10 +220,7 @@ class Memtable:
         return self.active[key] if key in self.active else self.frozen[key]
 
     def _recent_keys(self, lo: bytes, hi: bytes | None) -> Iterator[bytes]:
-        """Yields the keys in `[lo, hi)` that are buffered in memory, ascending and including tombstones.
-
-        It starts with a small batch, as most scans end early.
-        """
+        """Yields the buffered keys in `[lo, hi)`, with tombstones. Its first batch is small, as most scans end early."""
         most = 32
         while keys := self._first_recent(lo, hi, most):
             yield from keys
@@ -254,9 +230,7 @@ class Memtable:
             most = min(2 * most, RUN_KEYS)
 
     def _first_recent(self, lo: bytes, hi: bytes | None, most: int) -> list[bytes]:
-        """Returns the first `most` keys in `[lo, hi)` that are buffered in memory, ascending and including
-        tombstones.
-        """
+        """Returns the first `most` buffered keys in `[lo, hi)`, including those of tombstones."""
         keys = self._active_order.first(lo, hi, most)
         if self.frozen:
             older = self._frozen_order.first(lo, hi, most)
@@ -271,20 +245,14 @@ class Memtable:
         return self.active_bytes + self.frozen_bytes
 
     def freeze(self) -> None:
-        """Sets the buffered writes aside (freezes them) for `write_back` to move to the store, and starts an empty
-        table for new writes.
-
-        The writes that were frozen before must all be written back.
-        """
+        """Makes the active table the frozen one, and starts an empty one. The last frozen table must be written back."""
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
 
     def write_back(self, records_max: int, bytes_max: int) -> int:
-        """Moves the next of the buffered records that `freeze` has set aside to the store in key order, and returns the
-        bytes of memory that this freed.
-
-        It stops after `records_max` records, or with the record that reaches `bytes_max`.
+        """Moves the next frozen records to the store, and returns the bytes of memory that this freed. It stops after
+        `records_max` records, or with the record that reaches `bytes_max`.
 
         When ascending keys overflow a leaf page, LMDB moves the page's last record to the new page. That wastes a third
         of each page with values of 1 KiB, and half with 1.5 KiB. So one record of each page is stored after the others,

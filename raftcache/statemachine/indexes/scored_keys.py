@@ -25,7 +25,7 @@ class ScoredKeySet:
 
     def __init__(self) -> None:
         self.count = 0
-        """The number of keys that are stored here with a score."""
+        """The number of keys in the set."""
         self._blocks = [SEPARATOR]
         self._borders: list[bytes] = []
         """The first possible item of each block after the first.
@@ -105,5 +105,5 @@ def _item(score: int, key: bytes) -> bytes:
 
 
 def _sorted_items(block: bytes) -> list[bytes]:
-    """Returns the items (escaped scores with their keys) that are packed into `block`, ascending."""
+    """Returns the items of `block`, ascending."""
     return sorted(block.split(SEPARATOR)[1:-1])

@@ -29,10 +29,7 @@ IDLE_TICKS_MAX: Final = 600
 
 
 def cursor_of(key: bytes) -> int:
-    """Returns the position of a stored key in a scan by slot: its slot followed by a hash.
-
-    It is never 0, which ends a scan. Several keys may have the same position.
-    """
+    """Returns the cursor of a stored key. It is never 0, which ends a scan. Several keys may share a cursor."""
     return (slot_of(key) << HASH_BITS | xxh3_64_intdigest(key) >> (64 - HASH_BITS)) or 1
 
 
@@ -47,12 +44,7 @@ class SlotIndex:
         self._end = data_prefix(namespace + 1)
 
     def extend(self, fingerprints: Fingerprints) -> bool:
-        """Does one step of building the index: it adds up to `EXTEND_KEYS` more stored keys, and returns whether it now
-        has all.
-
-        Raises: `Corruption` if the keys that it finds disagree with `fingerprints`, the in-memory hashes of the keys
-        that exist.
-        """
+        """Indexes up to `EXTEND_KEYS` more keys, and returns whether it now has all. Raises: `Corruption`."""
         if self._next != self._end:
             found = fingerprints.checked_keys(self._next, self._end, EXTEND_KEYS)
             for record_key in found:
