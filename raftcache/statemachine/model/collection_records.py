@@ -53,28 +53,22 @@ def page_prefix(slot: int, collection_id: bytes) -> bytes:
 
 
 def page_record_key(prefix: bytes, number: int) -> bytes:
-    """Returns the key under which page `number` of a collection is stored. A page is one node of its B+trees. `prefix`
-    is the collection's slot tag and id, from `page_prefix`.
-    """
+    """Returns the key of page `number`. `prefix` comes from `page_prefix`."""
     return prefix + number.to_bytes(_NUMBER_BYTES, "big")
 
 
 def split_page_key(key: bytes) -> tuple[bytes, int]:
-    """Splits the key of a collection's page, or of a record that lists pages to delete, into its prefix (slot tag and
-    collection id) and its page number.
-    """
+    """Splits the key of a page or a garbage record into its `page_prefix` and its page number."""
     return key[:-_NUMBER_BYTES], int.from_bytes(key[-_NUMBER_BYTES:], "big")
 
 
 def id_of_root(root: bytes) -> bytes:
-    """Returns the id of a collection, given `root`, the encoded value that is stored with its key."""
+    """Returns the id of the collection with this root."""
     return root[_ID_AT : _ID_AT + ID_BYTES]
 
 
 def root_head_of(record: bytes | None) -> bytes:
-    """Returns the fixed-size head (`ROOT_HEAD`: type, quota bytes, id, highest page number) of the collection in a
-    key's stored `record`, or b"" if the record holds no collection or is None.
-    """
+    """Returns the `ROOT_HEAD` in a key's `record`, or b"" if the record holds no collection or is None."""
     if record is None or not record[1] & COLLECTION:
         return b""
     at = value_offset(record)
@@ -82,39 +76,29 @@ def root_head_of(record: bytes | None) -> bytes:
 
 
 def pages_ever_of(root: bytes) -> int:
-    """Returns the highest page number that a collection has ever used, or 0 if it never had a page. `root` is the
-    encoded value that is stored with its key, or the head of that value.
-    """
+    """Returns the highest page number that a collection has ever used, or 0. The head of `root` is enough."""
     number: int = ROOT_HEAD.unpack_from(root)[3]
     return number
 
 
 def check_root(root: bytes) -> None:
-    """Raises `InvalidRequest` unless `root`, the value to store with a collection's key, begins with a whole
-    `ROOT_HEAD` that names a known type of collection.
-    """
+    """Raises `InvalidRequest` unless `root` begins with a whole `ROOT_HEAD` that names a known type of collection."""
     if len(root) < ROOT_HEAD.size or not 0 < root[0] < len(VALUE_TYPES):
         raise InvalidRequest("the root of the collection is malformed")
 
 
 def garbage_of_root(slot: int, root: bytes) -> tuple[bytes, bytes]:
-    """Returns the key and the value of a garbage record, which marks pages for deletion, that covers all pages of a
-    collection in `slot`. `root` is the encoded value that is stored with the collection's key.
-    """
+    """Returns the key and the value of a garbage record that lists all pages of the collection with this root."""
     return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, pages_ever_of(root) + 1)])
 
 
 def encode_ranges(ranges: list[PageRange]) -> bytes:
-    """Encodes ranges `[lo, hi)` of page numbers as the value of a garbage record, which lists the pages of a collection
-    that are to be deleted.
-    """
+    """Returns the value of a garbage record that lists `ranges`."""
     return b"".join([_RANGE.pack(lo, hi) for lo, hi in ranges])
 
 
 def decode_ranges(value: bytes) -> list[PageRange]:
-    """Returns the ranges `[lo, hi)` of page numbers in the `value` of a garbage record, which lists the pages of a
-    collection that are to be deleted.
-    """
+    """Returns the ranges that the `value` of a garbage record lists."""
     return list(_RANGE.iter_unpack(value))
 
 

@@ -32,10 +32,7 @@ INLINE_BYTES_MAX: Final = 2040
 
 
 def footprint(key_bytes: int, value_bytes: int) -> int:
-    """Returns the bytes that a key and value of these lengths count for in a quota.
-
-    It estimates their space on disk.
-    """
+    """Returns the bytes that a key and value of these lengths count for in a quota."""
     node, record = NODE_BYTES + key_bytes, RECORD_BYTES + value_bytes
     if key_bytes > PLAIN_KEY_BYTES_MAX:
         node, record = NODE_BYTES + FOLDED_KEY_BYTES, record + KEY_LENGTH_BYTES + key_bytes
@@ -45,7 +42,7 @@ def footprint(key_bytes: int, value_bytes: int) -> int:
 
 
 def record_footprint(key_bytes: int, record: bytes) -> int:
-    """Returns the bytes that a stored key counts for in a quota, given its key length and its encoded record."""
+    """Returns the footprint of a stored key, given its length and its record."""
     if not record[1]:
         return footprint(key_bytes, len(record) - RECORD_BYTES_MIN)
     at = value_offset(record)
@@ -57,9 +54,7 @@ def record_footprint(key_bytes: int, record: bytes) -> int:
 
 
 def collection_footprint(key_bytes: int, root: bytes) -> int:
-    """Returns the bytes that a key of this length counts for in a quota if it holds the collection with this encoded
-    root. That includes all pages of the collection.
-    """
+    """Returns the footprint of a key that holds the collection with this root, including all its pages."""
     return footprint(key_bytes, 0) + int.from_bytes(root[1:9], "big")
 
 

@@ -40,24 +40,16 @@ TABLE_SESSIONS = b"S"
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
-"""The namespace of the cluster metadata, which only nodes can access.
-
-Unlike all others it is not divided into slots.
-"""
+"""The namespace of the cluster metadata, which only nodes can access. It alone is not divided into slots."""
 FIRST_NAMED_NAMESPACE: Final = 16
-"""The lowest number of a namespace that users create.
-
-The numbers between the default namespace and this one are internal.
-"""
+"""The lowest number of a namespace that users create. Those below it, except the default one, are internal."""
 
 DATA_PREFIX_BYTES: Final = 5
 _NAMESPACE = Struct(">I")
 
 RECORD_VERSION: Final = 1
 RECORD_HEAD: Final = Struct(">BBQQQ")
-"""The head of a key's record: format version, flags, create revision, mod revision, and number of writes since
-creation.
-"""
+"""The head of a key's record: format version, flags, create revision, mod revision, and writes since creation."""
 HAS_LIFETIME: Final = 0x01
 """The record flag which says that a lease id and an expiry follow the head."""
 SLIDING: Final = 0x02
@@ -65,9 +57,7 @@ SLIDING: Final = 0x02
 COLLECTION: Final = 0x04
 """The record flag which says that the value is the root of a collection (see `collection_records`)."""
 LONG_KEY: Final = 0x08
-"""The record flag which says that the key is too long for the storage engine, and is stored under a shortened form with
-a hash (see `long_keys`). The key's length (u32) and the whole key then precede the value.
-"""
+"""The record flag which says that the key is folded. Its length (u32) and the whole key then precede the value."""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _MOD_REVISION: Final = Struct(">10xQ")
 _HEAD_BYTES: Final[int] = RECORD_HEAD.size
@@ -86,7 +76,7 @@ def table_end(table: bytes) -> bytes:
 
 
 def data_prefix(namespace: int) -> bytes:
-    """Returns the bytes that are put in front of each key of `namespace` to form its key in the store."""
+    """Returns the prefix of all record keys of `namespace`."""
     return TABLE_DATA + _NAMESPACE.pack(namespace)
 
 
@@ -134,10 +124,7 @@ def unseal(record_key: bytes, record: bytes) -> bytes:
 
 
 def hash_of(record: bytes) -> int:
-    """Returns the checksum at the end of a stored record as an integer, without verifying it.
-
-    The state hash, which replicas compare, is the sum of these integers.
-    """
+    """Returns a record's checksum, unverified, as an integer. The state hash is the sum of these integers."""
     return int.from_bytes(record[-HASH_BYTES:], "big")
 
 
@@ -198,9 +185,7 @@ def value_offset(record: bytes) -> int:
 
 
 def _lifetime_end(flags: int) -> int:
-    """Returns the offset in a key's record with these flags that follows the fixed header and the optional lease,
-    expiry and sliding TTL.
-    """
+    """Returns the offset after the head and the optional lifetime in a key's record with these flags."""
     return _HEAD_BYTES + (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
 
 
@@ -234,10 +219,7 @@ def verify_record(record_key: bytes, record: bytes) -> int:
 
 
 def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
-    """Encodes a key's expiry, sliding TTL and lease for its stored record.
-
-    Returns the flags for the record's head, and the bytes that go between head and value.
-    """
+    """Returns the flags for a record with this lifetime, and the bytes that follow its head."""
     if lifetime.sliding_ms:
         flags = HAS_LIFETIME | SLIDING
         return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)
@@ -257,12 +239,10 @@ def lease_of(record: bytes) -> int:
 
 
 def namespace_of(record_key: bytes) -> int:
-    """Returns the namespace number from a key as the store holds it, which is a table byte, the namespace and the
-    user's key.
-    """
+    """Returns the namespace number in a record key of the data table."""
     return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])
 
 
 def slot_of_record(record_key: bytes) -> Slot:
-    """Returns the slot of a key as the store holds it, which is a table byte, the namespace and the user's key."""
+    """Returns the slot of a record key of the data table."""
     return slot_in(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:])

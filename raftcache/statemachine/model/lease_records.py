@@ -31,10 +31,7 @@ LEASE_KEYS_MAX: Final = 256
 LEASE_KEY_BYTES_MAX: Final = 256 << 10
 """The most bytes in the encoded list of a lease's keys, which each new key rewrites. Only long keys reach it."""
 LOCK_CLAIMS_MAX: Final = 1024
-"""The most claims to one lock, counting the holder and the waiters.
-
-Each new claim rewrites the queue of at most 8 KiB.
-"""
+"""The most claims to one lock, counting holder and waiters. Each new claim rewrites the queue of at most 8 KiB."""
 LOCK_VALUE_BYTES_MAX: Final = 1024
 """The largest value of a lock claim, enough for an address or a name. Each keep-alive rewrites the value."""
 FENCE_TTL_MS: Final = 30 * 86_400_000
@@ -70,17 +67,12 @@ def slot_of_lease(lease: int) -> Slot:
 
 
 def token_of(lease: int) -> int:
-    """Returns the fencing token of a lease, which is the shard's revision (its counter of writes) at the time of the
-    grant.
-    """
+    """Returns the fencing token of a lease, which is the revision that granted it."""
     return lease // SLOT_COUNT
 
 
 def check_lease(lease: int, namespace: int, key: bytes) -> None:
-    """Checks that `key` of `namespace` lies in the same slot as `lease`, unless `lease` is 0.
-
-    Raises: `InvalidRequest`, `CrossSlot`.
-    """
+    """Checks that `key` lies in the slot of `lease`, unless that is 0. Raises: `InvalidRequest`, `CrossSlot`."""
     if lease and slot_of_lease(lease) != (slot := slot_in(namespace, key)):
         raise CrossSlot(
             f"{describe_key(key)} lies in slot {slot}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
@@ -90,17 +82,12 @@ def check_lease(lease: int, namespace: int, key: bytes) -> None:
 
 
 def key_of(lease: int) -> bytes:
-    """Returns the key under which a lease's parameters and the list of its attached keys are stored.
-
-    The key hashes to the lease's slot.
-    """
+    """Returns the key of a lease's records in `LEASES` and `MEMBERS`."""
     return tag_of(lease % SLOT_COUNT) + lease.to_bytes(8, "big")
 
 
 def lock_key(namespace: int, name: bytes) -> bytes:
-    """Returns the key under which the queue of the lock `name` in `namespace` is stored. It hashes to the slot of
-    `name`.
-    """
+    """Returns the key of a lock's queue in `LOCKS`. It hashes to the slot of `name`."""
     return (
         tag_of(slot_in(namespace, name))
         + namespace.to_bytes(4, "big")
@@ -128,9 +115,7 @@ def decode_members(listed: bytes) -> list[LeasedKey]:
 
 
 def measure_members(listed: bytes, joining: list[LeasedKey]) -> tuple[int, int]:
-    """Returns how many keys and bytes a lease's encoded key list would have after adding those of `joining` that it
-    lacks.
-    """
+    """Returns the keys and bytes that a lease's key list would have after adding those of `joining` that it lacks."""
     added = [item for item in map(_encode_member, joining) if _SEPARATOR + item not in listed]
     return listed.count(_SEPARATOR) - 1 + len(added), len(listed) + sum(map(len, added))
 

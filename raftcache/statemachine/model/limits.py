@@ -32,10 +32,7 @@ ASKED_KEY_BYTES_MAX = 1 << 20
 which takes 4 ms at this length.
 """
 TRANSACTION_REPLY_BYTES_CEILING = 32 << 20
-"""The most bytes of values in the results of one transaction.
-
-It is checked during evaluation, before the first write.
-"""
+"""The most bytes of values in the results of one transaction. It is checked before the first write."""
 COMMAND_VALUE_BYTES_CEILING = 32 << 20
 """The most bytes of values that one command may read and write in total: twice the largest value.
 
@@ -140,10 +137,7 @@ def all_fit(keys: list[bytes], values: list[bytes], limits: LimitsSection) -> bo
 
 
 def check_namespace(namespace: int, *, internal: bool) -> None:
-    """Raises `InvalidRequest` if the namespace number is reserved.
-
-    An `internal` request of a node may use the system namespace.
-    """
+    """Raises `InvalidRequest` for a reserved namespace. A node's `internal` request may use the system namespace."""
     if (
         namespace == DEFAULT_NAMESPACE
         or namespace >= FIRST_NAMED_NAMESPACE

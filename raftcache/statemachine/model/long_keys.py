@@ -34,28 +34,21 @@ transaction of 4 MiB. A write needs its stored key several times, and computing 
 
 
 def stored_key(key: bytes) -> bytes:
-    """Returns the key under which the storage engine and the indexes in memory know `key`. That is `key` itself up to
-    `PLAIN_KEY_BYTES_MAX` bytes, and otherwise its beginning followed by a hash. It lies in the same slot.
-    """
+    """Returns `key` itself, or its folded form if it is long. Both lie in the same slot."""
     return key if len(key) <= PLAIN_KEY_BYTES_MAX else _fold(key)
 
 
 def scan_order(key: bytes) -> bytes:
-    """Returns a sort key that orders `key` as a scan does: by its first `PLAIN_KEY_BYTES_MAX` bytes, and a longer key
-    then by its hash. Against the storage engine's form of any other key it compares as `stored_key(key)` would, and it
-    is quicker to compute.
-    """
+    """Returns a sort key that compares with other stored keys as `stored_key(key)` does, but is quicker to compute."""
     if len(key) <= PLAIN_KEY_BYTES_MAX:
         return key
     return key[:PLAIN_KEY_BYTES_MAX] + sha256(key).hexdigest()[:_DIGEST_CHARACTERS].encode()
 
 
 def stored_range(lo: bytes, hi: bytes | None) -> tuple[bytes, bytes | None]:
-    """Returns the smallest range of the storage engine's keys that covers all clients' keys in `[lo, hi)`. None means
-    no upper bound.
+    """Returns the smallest range of stored keys that covers the whole keys in `[lo, hi)`. None means no upper bound.
 
-    The engine keeps only the first `PLAIN_KEY_BYTES_MAX` bytes of a key in order. So if a bound is longer, the range
-    also holds the other keys that begin like that bound.
+    If a bound is longer than `PLAIN_KEY_BYTES_MAX`, the range also holds the other keys that begin like that bound.
     """
     if hi is not None and len(hi) > PLAIN_KEY_BYTES_MAX:
         hi = hi[:PLAIN_KEY_BYTES_MAX] + b"\xff"
@@ -64,9 +57,7 @@ def stored_range(lo: bytes, hi: bytes | None) -> tuple[bytes, bytes | None]:
 
 @lru_cache(maxsize=_FOLDS_CACHED)
 def _fold(key: bytes) -> bytes:
-    """Shortens a key that is longer than `PLAIN_KEY_BYTES_MAX` for the storage engine. Returns that many of its first
-    bytes, a hash of the whole key, and two bytes that put the result into the key's slot.
-    """
+    """Returns the stored key of a key that is longer than `PLAIN_KEY_BYTES_MAX`."""
     # A `{tag}` within the first bytes decides both slots. Otherwise the stored key is hashed whole, provided that the
     # added bytes close no brace.
     head = scan_order(key)

@@ -25,10 +25,7 @@ class Records(Protocol):
         """Removes `key`, and returns whether it existed."""
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yields `(key, value)` for the keys in `[lo, hi)`, ascending; a `hi` of None means no upper bound.
-
-        Nobody may write during the iteration.
-        """
+        """Yields `(key, value)` for the keys in `[lo, hi)`, ascending."""
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, without reading their values."""

@@ -12,25 +12,18 @@ from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 REVISIONS_PER_MS: Final = 250
-"""How fast the first revision of a restore grows with the wall clock: 250,000 per second.
-
-Revisions last until the 2090s.
-"""
+"""How fast the first revision of a restore grows with the wall clock. Revisions then last until the 2090s."""
 COUNTED_FROM_MS: Final = 1_767_225_600_000
 """The wall-clock time from which restore revisions are counted: 2026-01-01, before the first release."""
 RESTORED_MIN: Final = 1 << 44
 RESTORED_MAX: Final = INTEGER_MAX // SLOT_COUNT - RESTORED_MIN
-"""The highest revision at which a restore may start.
-
-It is bounded because a lease id packs a revision and a slot into 63 bits.
-"""
+"""The highest revision at which a restore may start, because a lease id packs a revision and a slot into 63 bits."""
 LOADING_REVISIONS: Final = 1 << 24
 """The number of revisions reserved for the restore itself, which takes one for each batch of keys."""
 
 
 def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
-    """Returns the revision (the shards' counter of writes) at which a restored cluster starts, which is above any that
-    the old cluster can have reached.
+    """Returns the revision at which a restored cluster starts.
 
     `saved` is the backup's highest revision. `saved_ms` and `now_ms` are the wall-clock times of backup and restore.
 

@@ -229,10 +229,7 @@ class DeleteKeysResult:
 
 @dataclass(slots=True)
 class TransactionResult:
-    """The result of a transaction.
-
-    `succeeded` says whether its conditions held, and `results` come from the branch that ran.
-    """
+    """The result of a transaction. It has `succeeded` if its conditions held; `results` are of the branch that ran."""
 
     revision: Revision
     succeeded: bool
@@ -321,7 +318,7 @@ class CloseSessionResult:
 
 @dataclass(slots=True)
 class InternalResult:
-    """The result of a command that the cluster proposes itself. Each says when it has not `succeeded`."""
+    """The result of a command that the cluster proposes itself. Each command defines when it has `succeeded`."""
 
     revision: Revision
     succeeded: bool = True

@@ -26,7 +26,7 @@ SHARD_WIDE = Slot(-1)
 """The slot value of a command or request that concerns a whole shard rather than one slot."""
 
 PINNED: Final = 1 << 31
-"""The bit of a namespace's number which says that the namespace is pinned: all its keys lie in one slot."""
+"""The bit of a namespace's number which says that the namespace is pinned."""
 
 _PINNED_STRIDE: Final = 10125
 """The distance between the slots of pinned namespaces with consecutive numbers. It is odd, so all slots are reached,
@@ -38,10 +38,7 @@ _CRC_POLYNOMIAL: Final = 0x11021
 
 
 def slot_of(key: bytes) -> Slot:
-    """Returns the hash slot of `key`, in `[0, SLOT_COUNT)`.
-
-    As in Redis Cluster, a `{tag}` in the key alone decides the slot.
-    """
+    """Returns the hash slot of `key`, in `[0, SLOT_COUNT)`."""
     if _OPENING_BRACE in key:  # far cheaper than `find`
         start = key.find(b"{")
         end = key.find(b"}", start + 1)
@@ -85,9 +82,7 @@ def pinned_slot(namespace: int) -> Slot:
 
 
 def slot_in(namespace: int, key: bytes) -> Slot:
-    """Returns the slot in which the namespace with this number stores `key`: the key's hash slot, or the only slot of a
-    pinned namespace.
-    """
+    """Returns the slot in which `namespace` stores `key`: its hash slot, or the only slot of a pinned namespace."""
     return slot_of(key) if namespace < PINNED else pinned_slot(namespace)
 
 

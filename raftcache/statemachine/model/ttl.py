@@ -45,10 +45,7 @@ class TtlKind(IntEnum):
 
 @dataclass(slots=True)
 class Lifetime:
-    """When a stored key expires: at a time, with a lease, or both.
-
-    A field of 0 does not apply. Treat instances as immutable.
-    """
+    """When a key expires: at a time, with a lease, or both. A field of 0 does not apply. Treat it as immutable."""
 
     expiry_ms: int = 0
     """The shard time in milliseconds at which the key expires, or 0 if it has no TTL."""
@@ -61,16 +58,12 @@ FOREVER: Final = Lifetime()
 
 
 def lifetime_after_use(entry: "KeyEntry", now_ms: int) -> Lifetime:
-    """Returns the expiry and lease that the key `entry` has after a use at `now_ms`: a sliding TTL (one that reads
-    extend) restarts, and a fixed one is unchanged.
-    """
+    """Returns the lifetime of `entry` after a use at `now_ms`, which restarts a sliding TTL."""
     return Lifetime(now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms, entry.sliding_ms, entry.lease)
 
 
 def needs_renewal(entry: "KeyEntry") -> bool:
-    """Returns whether so little of the entry's sliding TTL (one that reads extend) is left that the read which found it
-    must renew it.
-    """
+    """Returns whether so little of the entry's sliding TTL is left that the read which found it must renew it."""
     return entry.ttl_ms * 100 < entry.sliding_ms * RENEW_BELOW_PERCENT
 
 

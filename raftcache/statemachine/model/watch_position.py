@@ -31,22 +31,16 @@ RevisionSpan = tuple[int, int, int]
 
 @dataclass(slots=True)
 class WatchPosition:
-    """How far a watcher has read: the last revision that it has seen in each range of slots.
-
-    Clients resume a watch with it.
-    """
+    """How far a watcher has read: the last revision that it has seen in each range of slots."""
 
     cluster: int
     spans: list[RevisionSpan]
     """The slot ranges with their last seen revisions. Invariant: the ranges do not overlap."""
     namespace: int = 0
-    """The number of the watched namespace.
-
-    It reveals that the namespace was dropped and created again in the meantime.
-    """
+    """The number of the watched namespace. It reveals if the namespace was dropped and created again."""
 
     def encode(self) -> str:
-        """Returns how far the watcher has read as a URL-safe base64 token, with which a client can resume its watch."""
+        """Returns the resume token."""
         spans = b"".join([_SPAN.pack(lo, hi, revision) for lo, hi, revision in self.spans])
         return base64.urlsafe_b64encode(_HEAD.pack(_VERSION, self.cluster, self.namespace) + spans).decode()
 
@@ -69,10 +63,8 @@ class WatchPosition:
         return WatchPosition(cluster, spans, namespace)
 
     def within(self, ranges: SlotRanges) -> list[RevisionSpan]:
-        """Returns how far the watcher has read in the slot `ranges` of one shard, as `(lo, hi, revision)`: it has seen
-        all changes in the slots `[lo, hi)` up to that revision.
+        """Returns the spans, cut to the slot `ranges` of one shard. They must be sorted, as `decode` returns them.
 
-        The position's spans must be sorted, as `decode` returns them.
         Raises: `InvalidRequest` if they do not cover all these slots, or are too fragmented.
         """
         spans = self.spans
@@ -100,10 +92,7 @@ class WatchPosition:
 
 
 def bad_position_error(why: str) -> InvalidRequest:
-    """Returns the error for a watch resume token that cannot be used.
-
-    `why` completes the sentence "the position ...".
-    """
+    """Returns the error for an unusable resume token. `why` completes the sentence "the position ..."."""
     return InvalidRequest(
         f"the position {why}: watch from now, and list the keys again", metadata={"field": "position"}
     )
