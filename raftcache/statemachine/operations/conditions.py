@@ -83,10 +83,7 @@ class Condition:
             raise InvalidRequest(f"{self.kind.name} is not a comparison: leave `comparison` at EQUAL")
 
     def holds(self, state: WriteSet) -> bool:
-        """Returns whether the condition is true of the keys in `state`.
-
-        Raises: `Fenced` if the condition checks a fencing token, and that is outdated.
-        """
+        """Returns whether the condition is true in `state`. Raises: `Fenced` for an outdated fencing token."""
         entry, compare = state.get(self.key), _OPERATORS[self.comparison]
         match self.kind:
             case ConditionKind.ABSENT:
@@ -132,9 +129,7 @@ def conditions_bytes(conditions: Conditions) -> int:
 
 
 class ConditionalWrite(KeyOperation):
-    """The base class of writes that take place only if all their conditions hold, and that can return the previous
-    entry.
-    """
+    """The base class of writes that depend on conditions, and that can return the previous entry."""
 
     __slots__ = ()
 
@@ -142,20 +137,14 @@ class ConditionalWrite(KeyOperation):
     return_previous: bool
 
     def has_conditions(self) -> bool:
-        """Returns whether this write depends on any conditions. Such a write cannot be part of a transaction."""
         return bool(self.conditions)
 
     def reads(self) -> bool:
-        """Returns whether the write's result may contain the key's stored entry, because it asks for the previous one
-        or has a condition that may fail.
-        """
         # A condition that does not hold returns the entry, too.
         return self.return_previous or bool(self.conditions)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the keys on which the write needs rights: its own key, and then the lock's name if it has a fencing
-        token.
-        """
+        """Returns the access to the write's own key, and then that to the lock of its fencing token, if any."""
         own = KeyOperation.accesses(self)
         return [*own, *guard_accesses(self.conditions, self.namespace)] if self.conditions else own
 

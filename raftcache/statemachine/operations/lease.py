@@ -44,24 +44,17 @@ class LeaseOperation(Operation):
     """The user who has sent the operation. A lease that this user may not use counts as gone."""
 
     def needs_requester(self) -> bool:
-        """Returns True, because every lease belongs to a user."""
         return True
 
     def set_requester(self, requester: Requester) -> None:
-        """Records who has sent the operation, and so owns a lease that it grants."""
         self.requester = requester  # type: ignore[misc] # the subclasses have the slot
 
     def key_namespace(self) -> int:
-        """Returns the namespace that must exist for the operation: that of its key or lock, or the default one if it
-        names neither.
-        """
+        """Returns the namespace that must exist: that of the operation's key or lock, or else the default one."""
         return DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> Result:
-        """Executes the operation on the shard's keys, and returns its result.
-
-        Raises: `LeaseExpired`; then nothing has changed.
-        """
+        """Executes the operation. Raises: `LeaseExpired`; then nothing has changed."""
         raise NotImplementedError
 
 
@@ -77,13 +70,9 @@ class _LeaseIdOperation(LeaseOperation):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: renewing, revoking or reading a lease adds no data, so it is accepted even when the disk or
-        the shard is full. Once the log's reserved space runs low, every write is refused.
-        """
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the lease id, and returns the slot that is encoded in it. Raises: `InvalidRequest`."""
         return slot_of_lease(self.lease)
 
 
@@ -97,10 +86,6 @@ class GrantLease(LeaseOperation):
     requester: Requester = ANONYMOUS
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the new lease's TTL and the key that decides its slot, and returns that slot.
-
-        Raises: `InvalidRequest`.
-        """
         check_key(self.key, limits)
         check_namespace(self.namespace, internal=False)
         if not 0 < self.ttl_ms <= TTL_MS_MAX:
@@ -111,19 +96,15 @@ class GrantLease(LeaseOperation):
         return slot_in(self.namespace, self.key)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one written key range, that of the key which decides the new lease's slot."""
         return (KeyAccess(self.key, self.key + b"\0", reads=False, writes=True, namespace=self.namespace),)
 
     def key_namespace(self) -> int:
-        """Returns the namespace of the key that decides the new lease's slot."""
         return self.namespace
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key)
 
     def execute(self, table: KeyTable) -> Result:
-        """Creates the lease in the shard's `table` at a new revision, and returns its id and TTL in a `LeaseResult`."""
         lease = leases.grant(table, LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.key))
         return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
 
@@ -139,10 +120,7 @@ class KeepAlive(_LeaseIdOperation):
     requester: Requester = ANONYMOUS
 
     def execute(self, table: KeyTable) -> Result:
-        """Restarts the lease's TTL from the shard's current time, and returns a `LeaseResult`.
-
-        Raises: `LeaseExpired` if the lease is no longer alive.
-        """
+        """Raises: `LeaseExpired` if the lease is no longer alive."""
         terms = leases.require_usable(table, self.lease, self.requester)
         if terms.owner == NO_USER and self.requester.user != NO_USER:
             terms.owner = self.requester.user
@@ -154,8 +132,7 @@ class KeepAlive(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class RevokeLease(_LeaseIdOperation):
-    """An operation that ends a lease, deletes its keys and gives up any lock that it holds or waits for, all at one
-    revision.
+    """An operation that ends a lease, deletes its keys and gives up its claim to a lock, all at one revision.
 
     Result: a `RevokeLeaseResult`.
     """
@@ -164,10 +141,7 @@ class RevokeLease(_LeaseIdOperation):
     requester: Requester = ANONYMOUS
 
     def execute(self, table: KeyTable) -> Result:
-        """Ends the lease if it is alive.
-
-        The removal of the lease and its keys is left in `table.pending_work`, which the state machine runs next.
-        """
+        """The removal of the lease and its keys is left in `table.pending_work`, which the state machine runs next."""
         lived = leases.find(table, self.lease, self.requester) is not None
         if lived:
             table.next_revision()
@@ -187,13 +161,9 @@ class GetLease(_LeaseIdOperation):
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     def execute(self, table: KeyTable) -> Result:
-        """Returns the lease's granted and remaining TTL and its unexpired keys in a `LeaseResult`, whose id is 0 if the
-        lease is gone.
-        """
         found = leases.find(table, self.lease, self.requester)
         if found is None:
             return LeaseResult(table.revision, 0, 0, 0, [])
@@ -226,10 +196,6 @@ class Lock(LeaseOperation):
     requester: Requester = ANONYMOUS
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the lock's name and the TTL and value of the caller's lease, and returns the slot of the name.
-
-        Raises: `InvalidRequest`.
-        """
         if len(self.value) > LOCK_VALUE_BYTES_MAX:
             raise ValueTooLarge(
                 f"the value of a lock has at most {LOCK_VALUE_BYTES_MAX} bytes, and this one has {len(self.value)}",
@@ -238,28 +204,19 @@ class Lock(LeaseOperation):
         return GrantLease(self.name, self.ttl_ms, self.namespace).check(limits)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one key range that is read and written: that of the lock's name."""
         return (lock_access(self.name, self.namespace, writes=True),)
 
     def key_namespace(self) -> int:
-        """Returns the namespace of the lock."""
         return self.namespace
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: the lock's name, its value and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.name) + len(self.value)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the most bytes of values that the result can hold, which is the largest value that a lock's holder
-        may set.
-        """
         return LOCK_VALUE_BYTES_MAX
 
     def execute(self, table: KeyTable) -> Result:
-        """Grants a new lease, puts it at the end of the lock's queue, and returns the lock's state in a `LockResult`.
-
-        It grants nothing if the queue is full, or if `if_free` is set and the lock is held.
-        """
+        """Grants no lease if the lock's queue is full, or if `if_free` is set and the lock is held."""
         lock = lock_key(self.namespace, self.name)
         if len(table.lock_claims(lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
             return _lock_result(table, lock, 0)
@@ -282,51 +239,34 @@ class ObserveLock(LeaseOperation):
     lease: int = 0
     wait_ms: Local[int] = 0
     known_token: Local[int] = 0
-    """The fencing token of the holder that the caller already knows.
-
-    Without a lease, the request waits for another holder.
-    """
+    """The fencing token of the holder that the caller already knows."""
     namespace: U32 = DEFAULT_NAMESPACE
     requester: Requester = ANONYMOUS
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the lock's name, checks that any given lease lies in the same slot, and returns that slot.
-
-        Raises: `InvalidRequest`.
-        """
         check_key(self.name, limits)
         check_namespace(self.namespace, internal=False)
         check_lease(self.lease, self.namespace, self.name)
         return slot_in(self.namespace, self.name)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one key range that is only read: that of the lock's name."""
         return (lock_access(self.name, self.namespace, writes=False),)
 
     def key_namespace(self) -> int:
-        """Returns the namespace of the lock."""
         return self.namespace
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: the lock's name and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.name)
 
     def execute(self, table: KeyTable) -> Result:
-        """Returns a `LockResult` that says who holds the lock, how many wait, and whether the caller's lease is among
-        them.
-
-        It never waits.
-        """
         # A claim without an owner is found too, so that its holder goes on waiting when access control is switched on.
         requester = Requester(self.requester.user, max(self.requester.scope, LeaseScope.UNOWNED))
         usable = self.lease != 0 and leases.find(table, self.lease, requester) is not None
@@ -344,9 +284,7 @@ def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
 
 
 def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
-    """Returns the state of the lock whose record has the key `lock`, as the caller with the live lease `lease` (0 for
-    none) sees it.
-    """
+    """Returns the state of the lock with this `lock_key`, for a caller with the live `lease` (0 for none)."""
     queue = leases.queue(table, lock)
     holder = table.get(key_of(queue[0]), LEASES) if queue else None
     if holder is None:

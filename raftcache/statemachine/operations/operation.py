@@ -31,10 +31,7 @@ KEY_OVERHEAD_BYTES: Final = 48
 
 @dataclass(slots=True)
 class KeyAccess:
-    """A range of keys `[lo, hi)` that an operation reads, writes, or both.
-
-    A `hi` of None means no upper bound. The range of a single key ends at that key followed by a zero byte.
-    """
+    """A range `[lo, hi)` of keys that an operation uses. For a single key, `hi` is that key and a zero byte."""
 
     lo: bytes
     hi: bytes | None
@@ -46,9 +43,7 @@ class KeyAccess:
 
 
 def lock_access(name: bytes, namespace: int, *, writes: bool) -> KeyAccess:
-    """Returns the `KeyAccess` for using the lock `name` in `namespace`. It requires the right to read the key `name`,
-    and with `writes` also the right to write it.
-    """
+    """Returns the access for using the lock `name`. It always needs the right to read the key of that name."""
     return KeyAccess(name, name + b"\0", True, writes, namespace, True)
 
 
@@ -59,24 +54,18 @@ class Operation:
 
     @staticmethod
     def writes() -> bool:
-        """Returns whether the operation is a write, which goes through the Raft log.
-
-        A read does not, and has no effect.
-        """
+        """Returns whether the operation is a write, which goes through the Raft log."""
         return True
 
     @staticmethod
     def grows() -> bool:
-        """Returns whether the operation may add data.
-
-        Such operations are refused when the disk or the shard is full.
+        """Returns whether the operation may add data, so that it is refused when the disk or the shard is full. Once
+        the log's reserved space runs low, all other writes are refused too.
         """
         return True
 
     def feature_level(self) -> int:
-        """Returns the feature level (the cluster-wide version that rises after an upgrade) that the cluster must have
-        before a client may use this operation.
-        """
+        """Returns the feature level that the cluster must have before a client may use this operation."""
         return BASE
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -92,10 +81,7 @@ class Operation:
         raise NotImplementedError
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the key ranges that the operation reads and writes, in order.
-
-        It is empty if the operation touches no key.
-        """
+        """Returns the key ranges that the operation reads and writes, in order."""
         return ()
 
     def needs_requester(self) -> bool:
@@ -117,9 +103,7 @@ class Operation:
         return REQUEST_OVERHEAD_BYTES
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns an upper bound for the bytes of values in the result, given that no value exceeds
-        `value_bytes_max`.
-        """
+        """Returns the most bytes of values in the result, given that no value exceeds `value_bytes_max`."""
         return 0
 
     def write_count(self) -> int:
@@ -155,12 +139,6 @@ class KeyOperation(Operation):
         return True
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the operation's key and namespace, and returns the key's slot.
-
-        Subclasses with further arguments override it.
-
-        Raises: `InvalidRequest`.
-        """
         return self.check_key(limits, internal=internal)
 
     def check_key(self, limits: LimitsSection, *, internal: bool) -> Slot:
@@ -179,25 +157,18 @@ class KeyOperation(Operation):
         return SHARD_WIDE if self.namespace == SYSTEM_NAMESPACE else slot_in(self.namespace, self.key)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one key range that covers just the operation's key, and says whether it is read, written or both."""
         return (KeyAccess(self.key, self.key + b"\0", self.reads(), self.writes(), self.namespace),)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the most bytes of values that the result can hold: `value_bytes_max` if the operation reads its key,
-        and 0 otherwise.
-        """
         return value_bytes_max if self.reads() else 0
 
 
 @dataclass(slots=True)
 class Command:
-    """One write operation in the Raft log, with its slot and, if it belongs to a client session, its `stamp` (session
-    id and sequence number), by which retries are recognized.
-    """
+    """One write operation in the Raft log, with its slot and, if it belongs to a session, its `stamp`."""
 
     operation: Operation
     slot: Slot

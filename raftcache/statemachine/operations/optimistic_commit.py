@@ -82,12 +82,8 @@ class OptimisticCommit(Operation):
     """
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the commit's size and keys, and returns its slot.
-
-        All keys must lie in that slot, and each may be changed only once and without conditions. No two replies
-        may have the same session and sequence number.
-
-        Raises: `InvalidRequest`.
+        """All keys must lie in `slot`, and each may be changed only once and without conditions. No two replies may
+        have the same session and sequence number.
         """
         # A change is no request of its own, so most of that overhead does not count.
         size = self.request_bytes() - (REQUEST_OVERHEAD_BYTES - KEY_OVERHEAD_BYTES) * len(self.changes)
@@ -112,16 +108,12 @@ class OptimisticCommit(Operation):
         return self.slot
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the key ranges of the keys that the transaction has read, followed by those of its changes."""
         accesses = _reads_of(self.seen, self.namespace)
         for change in self.changes:
             accesses += change.accesses()
         return accesses
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: the keys that were read, the changes, and the
-        prepared replies to the clients.
-        """
         size = REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
         for change in self.changes:
             size += change.request_bytes()
@@ -155,18 +147,12 @@ class OptimisticCommit(Operation):
 
 
 class DeleteOnlyCommit(OptimisticCommit):
-    """An optimistic commit that writes no values, such as the release of a lock.
-
-    It is accepted even when the disk is full.
-    """
+    """An optimistic commit that writes no values, such as the release of a lock, and so does not grow the shard."""
 
     __slots__ = ()
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: this commit writes no values. So a full shard accepts it, and so does a full disk until the
-        log's reserved space runs low.
-        """
         return False
 
 
@@ -183,22 +169,16 @@ class CheckUnchanged(Operation):
     seen: list[tuple[bytes, VersionTag]]
     namespace: U32 = DEFAULT_NAMESPACE
     next_key: bytes = b""
-    """A key that the caller will read next, or empty. It is not compared, and only counts in the statistics of hot
-    keys.
-    """
+    """A key that the caller will read next, or empty. It is not compared, and only counts towards the hot keys."""
     key_set: KeySetTag = b""
-    """The bytes with which the namespace's key set tag must still begin, or b"" if no keys were listed or counted. That
-    tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
-    """
+    """As `OptimisticCommit.key_set`."""
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def accesses(self) -> Sequence[KeyAccess]:
@@ -206,14 +186,10 @@ class CheckUnchanged(Operation):
         return _reads_of([(self.next_key, b"")] if self.next_key else self.seen, self.namespace)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its keys with their tags, and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen) + len(self.next_key)
 
     def read(self, keys: KeyTable) -> CheckUnchangedResult:
-        """Compares the version tags with those of the shard's `keys`, and returns whether all are equal.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Compares the version tags with those of the shard's `keys`. Raises: `Corruption`, `UnsupportedVersion`."""
         unchanged = all(version_tag_of(keys.get(key, self.namespace)) == tag for key, tag in self.seen)
         if self.key_set and not keys.namespaces.key_set_tag_of(self.namespace).startswith(self.key_set):
             unchanged = False

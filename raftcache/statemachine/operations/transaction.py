@@ -48,17 +48,9 @@ class Transaction(Operation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def feature_level(self) -> int:
-        """Returns the highest feature level (the cluster-wide version that rises after an upgrade) that any operation
-        in either branch needs.
-        """
         return max([operation.feature_level() for operation in self.then + self.otherwise], default=BASE)
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the conditions, both branches and the total size against `limits`, and returns the slot in which
-        all keys lie.
-
-        Raises: `InvalidRequest`, such as `CrossSlot` or `BatchTooLarge`.
-        """
         items_max = limits.transaction_operations_max
         for name, count in (
             ("conditions", len(self.conditions)),
@@ -98,11 +90,7 @@ class Transaction(Operation):
     def _check_branch(
         self, branch: Sequence[KeyOperation], key_by_slot: dict[Slot, bytes], limits: LimitsSection, *, internal: bool
     ) -> int:
-        """Validates the operations of one branch, and returns the bytes of their keys and values.
-
-        It also records one key for each slot that the branch uses, in `key_by_slot`, so that the caller can refuse a
-        transaction that spans slots.
-        """
+        """Validates one branch, notes its slots in `key_by_slot`, and returns the bytes of its keys and values."""
         size = 0
         written: dict[bytes, None] = {}
         for operation in branch:
@@ -130,9 +118,7 @@ class Transaction(Operation):
         return size
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the key ranges that the conditions read, followed by those that the operations of both branches read
-        or write, and by the lock of the fencing token, if there is one.
-        """
+        """Returns the accesses of the conditions, of both branches, and to the lock of a fencing token, if any."""
         accesses = [
             KeyAccess(each.key, each.key + b"\0", reads=True, writes=False, namespace=self.namespace)
             for each in self.conditions
@@ -142,37 +128,26 @@ class Transaction(Operation):
         return accesses + guard_accesses(self.conditions, self.namespace)
 
     def needs_requester(self) -> bool:
-        """Returns whether an operation of either branch attaches its key to a lease."""
         return any(operation.needs_requester() for operation in self.then + self.otherwise)
 
     def set_requester(self, requester: Requester) -> None:
-        """Records who has sent the transaction in each of its operations that attaches a key to a lease."""
         for operation in self.then + self.otherwise:
             if operation.needs_requester():
                 operation.set_requester(requester)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its conditions and the operations of both
-        branches.
-        """
         size = REQUEST_OVERHEAD_BYTES + conditions_bytes(self.conditions)
         for operation in self.then + self.otherwise:
             size += operation.request_bytes()
         return size
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the most bytes of values that either branch can return, given that no value exceeds
-        `value_bytes_max`.
-        """
         branches = (self.then, self.otherwise)
         size = max(sum([operation.reply_bytes_max(value_bytes_max) for operation in branch]) for branch in branches)
         return min(size, TRANSACTION_REPLY_BYTES_CEILING)
 
     def evaluate(self, state: WriteSet) -> TransactionResult:
-        """Tests the conditions and runs the chosen branch on the write set `state`.
-
-        Raises: `InvalidRequest`; then nothing takes effect.
-        """
+        """Tests the conditions and runs the chosen branch. Raises: `InvalidRequest`; then nothing takes effect."""
         succeeded = all_hold(self.conditions, state)
         results: list[KeyResult] = []
         reply_bytes = 0

@@ -14,10 +14,8 @@ from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES
 
 @dataclass(slots=True)
 class SetCachedSlots(SystemOperation):
-    """A command of the leader that replaces the shard's record of the slots whose keys clients may have in their
-    caches. The next leader delays writes to those slots for `delegation_ms`. It takes no revision.
-
-    Result: an `InternalResult`.
+    """Replaces the shard's record of the slots in which clients may have copies. The next leader delays writes to those
+    slots for `delegation_ms`. It takes no revision. Result: an `InternalResult`.
     """
 
     bitmap: bytes
@@ -26,10 +24,6 @@ class SetCachedSlots(SystemOperation):
     """The longest time for which a client uses its copies without hearing from the leader."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Checks the length of the bitmap of slots, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
-        """
         if not internal:
             raise InvalidRequest("SetCachedSlots is a command of the cluster itself; clients cannot send it")
         if len(self.bitmap) not in (0, SLOT_BITMAP_BYTES):
@@ -37,5 +31,4 @@ class SetCachedSlots(SystemOperation):
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its bitmap and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.bitmap)

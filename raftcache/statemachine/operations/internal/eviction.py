@@ -16,8 +16,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 @dataclass(slots=True)
 class Evict(MaintenanceOperation):
-    """A command of the leader that evicts `keys` in order, at one revision, until the namespace fits into the shard's
-    quota share (its part of the namespace's cluster-wide limit).
+    """Evicts `keys` in order, at one revision, until the namespace fits into the shard's share of its quota.
 
     `KeyTable.evict` says which keys are skipped. An empty list means that the leader found nothing to evict. Until the
     next `Evict`, the namespace then cannot grow while it exceeds its share.
@@ -30,11 +29,6 @@ class Evict(MaintenanceOperation):
     """The shard's revision when the leader chose the keys. A key that was written later is not evicted."""
 
     def execute(self, table: KeyTable) -> None:
-        """Evicts the command's keys from `table` until the namespace fits into this shard's part of its quota, if the
-        namespace evicts at all.
-
-        If the command names no keys and the namespace is over its quota, it is marked as having nothing left to evict.
-        """
         namespaces = table.namespaces
         if self.namespace in namespaces.evicting:
             table.evict(self.keys, self.namespace, self.chosen_at)

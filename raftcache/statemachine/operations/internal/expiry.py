@@ -19,20 +19,14 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 @dataclass(slots=True)
 class Expire(MaintenanceOperation):
-    """A command of the leader that removes those of `keys` whose TTL has run out, to free their space.
-
-    They all go at one revision, except that each expired lease takes a revision of its own.
-    """
+    """Removes those of `keys` that have expired, at one revision. Each expired lease takes a revision of its own."""
 
     term: Term
     keys: list[bytes]
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
-        """Removes those of the command's keys from `table` that are still stored and expired.
-
-        If the keys are those of leases, ending them is left in `table.pending_work`, which the state machine runs next.
-        """
+        """Ending leases is left in `table.pending_work`, which the state machine runs next."""
         keys = table.limit_by_record_bytes(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == LEASES:
@@ -43,18 +37,13 @@ class Expire(MaintenanceOperation):
 
 @dataclass(slots=True)
 class Renew(MaintenanceOperation):
-    """A command of the leader that restarts the sliding TTL (one that reads extend) of those of `keys` that have one
-    and are not expired.
-    """
+    """Restarts the sliding TTL of those of `keys` that have one and are not expired."""
 
     term: Term
     keys: list[bytes]
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
-        """Restarts the sliding TTL (one that reads extend) of each of the command's keys that has one and is not
-        expired.
-        """
         for key in table.limit_by_record_bytes(self.keys, self.namespace):
             entry = table.stored_under(key, self.namespace)
             if entry is not None and entry.sliding_ms and table.if_alive(entry) is not None:

@@ -12,8 +12,8 @@ from raftcache.statemachine.tables.pages import PageDeleter
 
 @dataclass(slots=True)
 class CollectGarbage(MaintenanceOperation):
-    """A command of the leader that deletes up to `pages_max` unused pages of collections. `keys` name the garbage
-    records that list those pages. It changes no key of a client, and takes no revision.
+    """Deletes up to `pages_max` of the pages that the garbage records `keys` list, and each record whose pages are all
+    gone. It changes no key of a client, and takes no revision.
     """
 
     term: Term
@@ -22,9 +22,6 @@ class CollectGarbage(MaintenanceOperation):
     namespace: U32 = GARBAGE
 
     def execute(self, table: KeyTable) -> None:
-        """Deletes pages from `table` that the command's garbage records list, and each record whose pages are
-        all gone.
-        """
         deleter = PageDeleter(table, self.pages_max)
         for key in self.keys:
             if not deleter.is_exhausted():

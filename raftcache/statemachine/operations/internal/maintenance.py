@@ -24,34 +24,20 @@ class MaintenanceOperation(Operation):
     __slots__ = ()
 
     term: Term
-    """The term of the leader that chose the keys.
-
-    In an entry of another term the command does nothing (etcd #15247).
-    """
+    """The term of the leader that chose the keys. In an entry of another term, nothing is done (etcd #15247)."""
     keys: list[bytes]
     """The stored keys, which for long keys differ from the keys that clients use (`model/long_keys.py`)."""
     namespace: U32
 
     def execute(self, table: KeyTable) -> None:
-        """Expires, renews, evicts or purges those of the leader's chosen keys in `table` that still qualify.
-
-        It cannot be refused.
-        """
+        """Applies the command to those of its keys that still qualify. It cannot be refused."""
         raise NotImplementedError
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: expiring, renewing, evicting or purging keys adds no data, so it is accepted even when the
-        disk or the shard is full. Once the log's reserved space runs low, every write is refused.
-        """
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the keys that the leader wants to expire, renew, evict or purge, and returns `SHARD_WIDE` (no
-        single slot).
-
-        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
-        """
         if not internal:
             raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
         for key in self.keys:
@@ -59,9 +45,7 @@ class MaintenanceOperation(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one written key range for each key that the command names."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its keys and their overhead."""
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))

@@ -27,10 +27,8 @@ class SetNamespaces(SystemOperation):
     allocation: QuotaAllocation
 
     def execute(self, namespaces: NamespaceTable) -> bool:
-        """Replaces the shard's list of namespaces and quota shares (its allocation) if the new list directly succeeds
-        the shard's current one, and returns whether it did.
-
-        An older allocation would bring dropped namespaces back.
+        """Adopts the allocation if it directly succeeds the shard's current one, and returns whether it did. An older
+        allocation would bring dropped namespaces back.
         """
         new, old = self.allocation, namespaces.allocation
         if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:
@@ -39,11 +37,6 @@ class SetNamespaces(SystemOperation):
         return True
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Checks that the new list of namespaces begins with the default one, and returns `SHARD_WIDE` (no single
-        slot).
-
-        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
-        """
         if not internal:
             raise InvalidRequest("SetNamespaces is a command of the cluster itself; clients cannot send it")
         shares = self.allocation.shares
@@ -52,7 +45,6 @@ class SetNamespaces(SystemOperation):
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes, which grows with the number of namespaces."""
         return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allocation.shares))
 
 
@@ -65,9 +57,6 @@ class Purge(MaintenanceOperation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
-        """Deletes those of the command's keys that are still stored in `table`, but only if their namespace was
-        dropped.
-        """
         if table.namespaces.is_dropped(self.namespace):
             keys = table.limit_by_record_bytes(self.keys, self.namespace)
             stored = [key for key in keys if table.stored_under(key, self.namespace) is not None]

@@ -56,10 +56,7 @@ class Restore(Operation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> InternalResult:
-        """Writes the backup's keys to `table`.
-
-        The result fails if the restore is over, or if the shard does not own a key's slot.
-        """
+        """Writes the keys. The result fails if the restore is over, or if the shard does not own a key's slot."""
         owned = all(table.owned[slot_in(self.namespace, saved.key)] for saved in self.keys)
         if not owned or table.revision >= self.revision + LOADING_REVISIONS:
             return InternalResult(table.revision, succeeded=False)
@@ -83,9 +80,7 @@ class Restore(Operation):
         return InternalResult(table.revision)
 
     def _drop_collection(self, table: KeyTable, saved: SavedKey) -> None:
-        """Marks the pages of an expired collection as garbage, and removes its key if an earlier attempt has written
-        it.
-        """
+        """Marks the pages of an expired collection as garbage, and removes its key if an earlier attempt wrote it."""
         if table.stored(saved.key, self.namespace) is not None:
             table.discard(saved.key, self.namespace, ChangeKind.EXPIRED)
         table.release_pages(slot_in(self.namespace, saved.key), saved.value)
@@ -100,11 +95,6 @@ class Restore(Operation):
             table.discard(key, GARBAGE, ChangeKind.DELETED)
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the revision, the namespace and the keys that are restored from a backup, and returns `SHARD_WIDE`
-        (no single slot).
-
-        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
-        """
         if not internal:
             raise InvalidRequest("Restore is a command of the cluster itself; clients cannot send it")
         if not 0 < self.revision <= RESTORED_MAX + LOADING_REVISIONS:
@@ -124,11 +114,9 @@ class Restore(Operation):
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: the restored keys and values, and their overhead."""
         return REQUEST_OVERHEAD_BYTES + sum(
             [KEY_OVERHEAD_BYTES + len(saved.key) + len(saved.value) for saved in self.keys]
         )
 
     def write_count(self) -> int:
-        """Returns the number of restored keys, each of which counts as one write in statistics."""
         return len(self.keys)

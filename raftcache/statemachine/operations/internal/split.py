@@ -42,7 +42,7 @@ def copy_checksum(record_count: int, state_hash: int) -> bytes:
 
 
 class SplitOperation(Operation):
-    """The base class of the commands with which a shard is split into two new ones."""
+    """The base class of the commands of a split."""
 
     __slots__ = ()
 
@@ -52,10 +52,6 @@ class SplitOperation(Operation):
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Returns `SHARD_WIDE` (no single slot), because the command concerns a whole shard.
-
-        Raises: `InvalidRequest` if the request is not `internal` to the cluster.
-        """
         if not internal:
             raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
         return SHARD_WIDE
@@ -63,33 +59,31 @@ class SplitOperation(Operation):
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
     ) -> InternalResult | Failure:
-        """Applies the command to a shard's slots and phase (`ownership`) and to its keys (`table`), and returns the
-        result. The command is number `position`, counted from 0, in the log entry `index`.
-        """
+        """Applies the command, which is at `position`, counted from 0, in the log entry `index`."""
         raise NotImplementedError
 
 
 @dataclass(slots=True)
 class ImportRecords(SplitOperation):
-    """A command that copies stored records of a shard that is being split into one of its two new shards.
+    """A command that copies stored records of the parent into one of its children.
 
-    Result: an `InternalResult`, which fails if the new shard does not match `checksum` afterwards. A `Failure` says that the
-    command is out of sequence, or that the shard has taken records from the leader of another term.
+    Result: an `InternalResult`, which fails if the child does not match `checksum` afterwards. A `Failure` says that
+    the command is out of sequence, or that the child has taken records from the leader of another term.
     """
 
     term: Term
-    """The term of the parent's leader. A new shard takes records from one leader only, because the next leader does
-    not know which of them are out of date.
+    """The term of the parent's leader. A child takes records from one leader only, because the next leader does not
+    know which of them are out of date.
     """
     number: int
-    """The position of this command among those for the new shard, counted from 1."""
+    """The position of this command among those for the child, counted from 1."""
     revision: Revision
     """The parent's revision when the records were read. No record may be newer than its shard."""
     record_keys: list[bytes]
     records: list[bytes]
     """The record of each key, byte for byte as the parent stores it. An empty one means that the key is absent."""
     checksum: bytes | None = None
-    """The `copy_checksum` that the new shard must have afterwards, or None if more will come."""
+    """The `copy_checksum` that the child must have afterwards, or None if more will come."""
 
     def check_fields(self) -> None:
         """Raises `ValueError` unless each key has a record."""
@@ -98,15 +92,12 @@ class ImportRecords(SplitOperation):
 
     @staticmethod
     def grows() -> bool:
-        """Returns True, because the copy takes disk space."""
         return True
 
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
     ) -> InternalResult | Failure:
-        """Writes the records to `table` if this is the next command in the sequence from the parent shard's leader. A
-        duplicate of the previous command writes nothing and gets the same result. Any other command gets a `Failure`.
-        """
+        """A duplicate of the previous command writes nothing, and gets the same result."""
         is_next = self.number == ownership.import_number + 1
         in_sequence = is_next or self.number == ownership.import_number
         if ownership.phase is not ShardPhase.FILLING or ownership.import_term not in (0, self.term) or not in_sequence:
@@ -129,7 +120,6 @@ class ImportRecords(SplitOperation):
         )
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its keys and records, and their overhead."""
         size = sum(map(len, self.record_keys)) + sum(map(len, self.records))
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.records) + size
 
@@ -152,9 +142,6 @@ class CloseShard(SplitOperation):
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
     ) -> InternalResult | Failure:
-        """Closes the shard if the split was not aborted, and no other command has entered the log since the copy was
-        found to be complete. Otherwise nothing changes, and the result reports a failure.
-        """
         follows = index == self.after + 1 and position == 0
         closes = ownership.phase is ShardPhase.OPEN and self.split > ownership.aborted_split and follows
         if closes:
@@ -184,20 +171,20 @@ class AbortSplit(SplitOperation):
 
 @dataclass(slots=True)
 class OpenShard(SplitOperation):
-    """A command that lets a new shard serve its slots, where the closed shard from which it was split has left off.
+    """A command that lets a child serve its slots, from where its closed parent has left off.
 
-    Result: an `InternalResult`. It succeeds also if the shard was opened before.
+    Result: an `InternalResult`. It succeeds also if the child was opened before.
     """
 
     parent: ShardId
     parent_slots: tuple[Slot, Slot]
     """The half-open range of slots that the parent had."""
     slots: tuple[Slot, Slot]
-    """The half-open range of slots that the new shard gets."""
+    """The half-open range of slots that the child gets."""
     revision: Revision
     """The parent's last revision."""
     clock_ms: int
-    """The parent's shard time, by which keys expire. It may be far from the wall clock."""
+    """The parent's shard time, which may be far from the wall clock."""
     allocation: QuotaAllocation
     """The parent's namespaces, and its share of their quotas."""
     totals: list[NamespaceTotals]
@@ -211,9 +198,6 @@ class OpenShard(SplitOperation):
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
     ) -> InternalResult | Failure:
-        """Opens a split's new shard: gives it its slots, and the parent shard's revision, time, namespaces and
-        counters. A shard that was opened before is left unchanged.
-        """
         if ownership.phase is ShardPhase.FILLING:
             ownership.phase, ownership.ranges, ownership.parent = ShardPhase.OPEN, (self.slots,), self.parent
             ownership.first_revision = table.revision = table.compacted_revision = self.revision
@@ -222,7 +206,7 @@ class OpenShard(SplitOperation):
         return InternalResult(table.revision)
 
     def _inherit_namespaces(self, table: KeyTable) -> None:
-        """Gives the new shard the parent's namespaces, with its part of their quota shares and of their counters."""
+        """Gives the child the parent's namespaces, with its part of their quota shares and of their counters."""
         namespaces, shares = table.namespaces, []
         inherited = list(zip(self.allocation.shares, self.totals, strict=True))
         for share, totals in inherited:
@@ -246,11 +230,10 @@ class OpenShard(SplitOperation):
                 stats.changes = totals.stats.changes
 
     def _part_of_share(self, share: int, *, held: int, parent_held: int) -> int:
-        """Returns the new shard's part of the parent shard's quota `share`, in bytes or in keys. `held` is the new
-        shard's usage, and `parent_held` is the parent's.
+        """Returns the child's part of the parent's quota `share`, in bytes or in keys.
 
-        The new shard gets `held`, plus unused quota in proportion to its slots. If the parent was over its quota,
-        `share` is divided in proportion to usage. An unlimited share stays unlimited.
+        The child gets its usage `held`, plus unused quota in proportion to its slots. If the parent was over its quota,
+        `share` is divided in proportion to usage.
         """
         if share == UNLIMITED:
             return share
@@ -260,14 +243,9 @@ class OpenShard(SplitOperation):
         return held + (share - parent_held) * (hi - lo) // (parent_hi - parent_lo)
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the slots of the new shard and of its parent, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
-        """
         check_ranges((self.slots,))
         check_ranges((self.parent_slots,))
         return SplitOperation.check(self, limits, internal=internal)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes, which grows with the namespaces."""
         return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.totals))

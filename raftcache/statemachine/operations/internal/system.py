@@ -17,16 +17,9 @@ class SystemOperation(Operation):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a shard's own bookkeeping adds no user data, so it is accepted even when the disk or the shard
-        is full. Once the log's reserved space runs low, every write is refused.
-        """
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Returns `SHARD_WIDE` (no single slot), because the operation touches no key.
-
-        Subclasses with arguments override it to validate them.
-        """
         return SHARD_WIDE
 
 
@@ -38,11 +31,9 @@ class _SessionOperation(SystemOperation):
     requester: Requester
 
     def needs_requester(self) -> bool:
-        """Returns True, because every session belongs to a user."""
         return True
 
     def set_requester(self, requester: Requester) -> None:
-        """Records who has sent the operation, and so whose session it opens or closes."""
         self.requester = requester  # type: ignore[misc] # the subclasses have the slot
 
 
@@ -64,9 +55,5 @@ class CloseSession(_SessionOperation):
     requester: Requester = ANONYMOUS
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the id of the session to close, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`.
-        """
         check_integer("session", self.session, lo=1)
         return SHARD_WIDE

@@ -35,27 +35,15 @@ class Append(TimedWrite):
     """
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the key, TTL and appended bytes, and returns the key's slot.
-
-        It also lowers the operation's `value_bytes_max` to that of `limits`, so that all replicas apply the same limit.
-
-        Raises: `InvalidRequest`.
-        """
         check_value(self.value, limits)
         self.value_bytes_max = min(self.value_bytes_max, limits.value_bytes_max)
         return self.check_key(limits, internal=internal)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key, the appended bytes and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
 
     def evaluate(self, state: WriteSet) -> AppendResult:
-        """Appends to the key's value in `state`, which buffers the writes of one command, and returns the new length.
-
-        An absent key is created.
-
-        Raises: `ValueTooLarge` if the value would exceed `value_bytes_max`.
-        """
+        """Raises: `ValueTooLarge` if the value would exceed `value_bytes_max`."""
         entry = state.get(self.key)
         require_plain(entry)
         value = self.value if entry is None else entry.value + self.value

@@ -35,10 +35,6 @@ class CompareAndSwap(TimedWrite):
     """The user who has sent the write. It matters only if there is a `lease`."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the key, the new and the expected value, the TTL and the lease, and returns the key's slot.
-
-        Raises: `InvalidRequest`.
-        """
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_value(self.expected or b"", limits)
@@ -46,23 +42,15 @@ class CompareAndSwap(TimedWrite):
         return slot
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key, both values and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value) + len(self.expected or b"")
 
     def needs_requester(self) -> bool:
-        """Returns whether the write attaches its key to a lease, which only some users may do."""
         return self.lease != 0
 
     def set_requester(self, requester: Requester) -> None:
-        """Records who has sent the write, to be compared with the owner of its lease."""
         self.requester = requester
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Writes the new value to `state`, which buffers the writes of one command, if the key's current value is the
-        expected one.
-
-        Otherwise it returns a failed result with the key's current entry.
-        """
         entry = state.get(self.key)
         require_plain(entry)
         if (None if entry is None else entry.value) != self.expected:

@@ -34,28 +34,16 @@ class Delete(ConditionalWrite):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a delete adds no data. So a full shard accepts it, and so does a full disk until the log's
-        reserved space runs low.
-        """
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the key and the conditions against `limits`, and returns the key's slot.
-
-        Raises: `InvalidRequest`.
-        """
         self.check_conditions(limits)
         return self.check_key(limits, internal=internal)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key, its conditions and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + conditions_bytes(self.conditions)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Deletes the key in `state`, which buffers the writes of one command, and returns whether it existed.
-
-        If a condition does not hold, it returns a failed result with the key's current entry instead.
-        """
         entry = state.get(self.key)
         if self.return_previous:
             require_plain(entry)

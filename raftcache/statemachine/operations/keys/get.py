@@ -27,19 +27,14 @@ class Get(KeyOperation):
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def evaluate(self, state: WriteSet) -> GetResult:
-        """Returns the key's entry as the current command sees it in `state`, with None for an absent key.
-
-        If the key has a sliding TTL that is due for renewal, it also buffers the restarted TTL there.
-        """
+        """Reads the key, and restarts its sliding TTL if that is due for renewal."""
         entry = state.get(self.key)
         require_plain(entry)
         if entry is not None and needs_renewal(entry):

@@ -41,11 +41,6 @@ class Increment(TimedWrite):
         return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the key and the TTL, checks that all numbers fit 64 bits and that `minimum` is not above `maximum`,
-        and returns the key's slot.
-
-        Raises: `InvalidRequest`.
-        """
         slot = self.check_key(limits, internal=internal)
         check_integer("delta", self.delta, lo=INTEGER_MIN)
         check_integer("initial", self.initial, lo=INTEGER_MIN)
@@ -54,21 +49,11 @@ class Increment(TimedWrite):
         return slot
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the most bytes of values that the result can hold: the digits of the current number, which is
-        returned if a bound refuses the increment.
-
-        Without bounds it is 0.
-        """
+        """Only an increment that a bound refuses returns a value: the digits of the current number."""
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 
     def evaluate(self, state: WriteSet) -> IncrementResult | OutOfBoundsResult:
-        """Adds `delta` to the number at the key in `state`, which buffers the writes of one command, and returns the
-        sum.
-
-        If that would pass `minimum` or `maximum`, it returns an `OutOfBoundsResult` with the current entry.
-
-        Raises: `InvalidRequest` if the value is no number, or the sum overflows 64 bits.
-        """
+        """Raises: `InvalidRequest` if the value is no number, or the sum overflows 64 bits."""
         entry = state.get(self.key)
         require_plain(entry)
         number = self.delta + (self.initial if entry is None else number_of(entry))

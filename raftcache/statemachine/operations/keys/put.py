@@ -48,10 +48,8 @@ class Put(ConditionalWrite):
     """The user who has sent the write. It matters only if there is a `lease`."""
 
     def is_plain(self) -> bool:
-        """Returns whether this put can take the fast path: it has only a valid key, value and fixed TTL, and no other
-        options.
-
-        Only a missing or full namespace can refuse such a put.
+        """Returns whether this put can take the fast path, because it is valid and has no option but a fixed TTL. Only
+        a missing or full namespace can refuse such a put.
         """
         if self.conditions or self.return_previous or self.lease or 0 < self.namespace < FIRST_NAMED_NAMESPACE:
             return False
@@ -60,10 +58,6 @@ class Put(ConditionalWrite):
         return 0 < len(self.key) <= KEY_BYTES_CEILING and len(self.value) <= VALUE_BYTES_CEILING
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the key, value, TTL, lease and conditions against `limits`, and returns the key's slot.
-
-        Raises: `InvalidRequest`.
-        """
         # The plain put first: it is most of what a gateway sees.
         if len(self.key) <= limits.key_bytes_max and len(self.value) <= limits.value_bytes_max and self.is_plain():
             return slot_in(self.namespace, self.key)
@@ -75,25 +69,16 @@ class Put(ConditionalWrite):
         return slot
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key, value and conditions, and a fixed
-        overhead.
-        """
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
         return size + conditions_bytes(self.conditions) if self.conditions else size
 
     def needs_requester(self) -> bool:
-        """Returns whether the write attaches its key to a lease, which only some users may do."""
         return self.lease != 0
 
     def set_requester(self, requester: Requester) -> None:
-        """Records who has sent the write, to be compared with the owner of its lease."""
         self.requester = requester
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Writes the value to `state`, which buffers the writes of one command, and returns the result.
-
-        If a condition does not hold, it returns a failed result with the key's current entry instead.
-        """
         entry = state.get(self.key)
         if self.return_previous:
             require_plain(entry)
@@ -106,13 +91,9 @@ class Put(ConditionalWrite):
 
 @dataclass(slots=True)
 class PutMany(Operation):
-    """Unconditional puts of many keys of one shard.
+    """Unconditional puts of many keys of one shard, as one request, one command and one result.
 
-    They are applied in order, each at its own revision, as if sent alone.
-
-    A batch thus needs only one request, one command and one result.
-
-    Result: a `PutManyResult`.
+    They are applied in order, each at its own revision, as if sent alone. Result: a `PutManyResult`.
     """
 
     keys: list[bytes]
@@ -128,11 +109,6 @@ class PutMany(Operation):
             raise ValueError(f"it has {len(self.keys)} keys and {len(self.values)} values")
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Checks that there is at least one key and a value for each, validates them and the TTL, and returns
-        `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`.
-        """
         keys, values = self.keys, self.values
         if not keys or len(keys) != len(values):
             raise InvalidRequest(
@@ -149,16 +125,11 @@ class PutMany(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one written key range for each key of the batch."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: all keys and values, and an overhead for each
-        put.
-        """
         size = sum(map(len, self.keys)) + sum(map(len, self.values))
         return REQUEST_OVERHEAD_BYTES + PUT_OVERHEAD_BYTES * len(self.keys) + size
 
     def write_count(self) -> int:
-        """Returns the number of puts in the batch, each of which counts as one write in statistics."""
         return len(self.keys)

@@ -30,9 +30,7 @@ class PutCollection(KeyOperation):
     key: bytes
     root: bytes
     spliced: list[tuple[int, bytes]] = field(default_factory=list)
-    """The number of each new or changed page, with its encoded splices: the byte edits that turn its old content into
-    the new.
-    """
+    """The number of each new or changed page, with its encoded splices (`model/splices.py`)."""
     freed: list[int] = field(default_factory=list)
     """The ascending numbers of the stored pages that the collection no longer uses."""
     ttl_ms: int = 0
@@ -40,17 +38,14 @@ class PutCollection(KeyOperation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def reads(self) -> bool:
-        """Returns False: the result reveals nothing of what the key has held."""
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the key, the TTL and the head of the root, and returns the key's slot. Raises: `InvalidRequest`."""
         check_root(self.root)
         check_ttl(self.ttl_ms, self.ttl_kind)
         return self.check_key(limits, internal=internal)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its key, root, splices and page numbers."""
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.root) + _FREED_PAGE_BYTES * len(self.freed)
         if self.freed and max(self.freed) >> 32:
             size += len(self.freed)
@@ -59,10 +54,7 @@ class PutCollection(KeyOperation):
         return size
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Writes the collection to `state`, which buffers the writes of one command.
-
-        Raises: `InvalidRequest` if its pages are too large for one command, or the splices do not fit them.
-        """
+        """Raises: `InvalidRequest` if the pages are too large for one command, or the splices do not fit them."""
         lifetime = state.lifetime(self.ttl_ms, self.ttl_kind, state.get(self.key))
         state.put_collection(self.key, self.root, lifetime, self.spliced, self.freed)
         return WriteResult(state.revision)

@@ -17,18 +17,9 @@ class TimedWrite(KeyOperation):
     ttl_kind: TtlKind
 
     def check_key(self, limits: LimitsSection, *, internal: bool) -> Slot:
-        """Validates the write's TTL, key and namespace, and returns the key's slot.
-
-        Only an `internal` request of a node may use the system namespace.
-
-        Raises: `InvalidRequest`.
-        """
         check_ttl(self.ttl_ms, self.ttl_kind)
         return KeyOperation.check_key(self, limits, internal=internal)
 
     def lifetime_if_new(self, state: WriteSet, entry: KeyEntry | None) -> Lifetime:
-        """Returns the key's lifetime after an in-place update such as an increment.
-
-        A new key (`entry` is None) gets this write's TTL, and an existing key keeps its own.
-        """
+        """Returns the lifetime after an in-place update: this write's TTL for a new key, and else the key's own."""
         return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)

@@ -31,31 +31,18 @@ class Touch(TimedWrite):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: changing a TTL is accepted even when the disk or the shard is full, because it can free space.
-        Once the log's reserved space runs low, every write is refused.
-        """
         # A TTL adds at most 24 bytes, and setting one is a way to free space in a full shard.
         return False
 
     def reads(self) -> bool:
-        """Returns whether the result holds the key's stored entry, because the request asks for it."""
         return self.return_entry
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Checks that the request states a new TTL or its removal, validates that and the key, and returns the key's
-        slot.
-
-        Raises: `InvalidRequest`.
-        """
         if not (self.ttl_ms or self.ttl_kind):
             raise InvalidRequest("a touch needs the key's new TTL, or `no_ttl`", metadata={"field": "expiry"})
         return self.check_key(limits, internal=internal)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Gives the key its new TTL in `state`, which buffers the writes of one command.
-
-        The result has `succeeded` if the key exists.
-        """
         entry = state.get(self.key)
         if entry is not None:
             state.set_lifetime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
@@ -77,18 +64,12 @@ class TimeToLive(KeyOperation):
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def evaluate(self, state: WriteSet) -> GetResult:
-        """Looks the key up in `state`, and returns its remaining TTL and metadata without its value.
-
-        The result's entry is None if the key is absent.
-        """
         entry = state.get(self.key)
         return GetResult(state.revision, None if entry is None else entry.without_value())

@@ -64,16 +64,10 @@ class DeleteKeys(Operation):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: deleting keys adds no data. So a full shard accepts it, and so does a full disk until the
-        log's reserved space runs low.
-        """
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the namespace and the total size of the keys in constant time, and returns the namespace's slot.
-
-        Raises: `InvalidRequest`.
-        """
+        """Validates only the namespace and the total size of the keys, so that it takes constant time."""
         size, bytes_max = self.request_bytes(), limits.transaction_bytes_max
         if size > bytes_max:
             raise BatchTooLarge(
@@ -86,11 +80,9 @@ class DeleteKeys(Operation):
         return pinned_slot(self.namespace)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one written key range for each key to delete."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys()]
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its packed keys and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.packed_keys)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:

@@ -33,10 +33,7 @@ class DeleteMany(Operation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> DeleteManyResult:
-        """Deletes the keys from `table`, and returns their number.
-
-        It skips keys in slots that the shard does not own.
-        """
+        """Deletes the keys, but skips those in slots that the shard does not own."""
         owned = [key for key in dict.fromkeys(self.keys) if table.owned[slot_in(self.namespace, key)]]
         found = [table.get(key, self.namespace) for key in owned]
         keys = [stored_key(entry.key) for entry in found if entry is not None and entry.create_revision <= self.as_of]
@@ -45,29 +42,19 @@ class DeleteMany(Operation):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: deleting keys adds no data. So a full shard accepts it, and so does a full disk until the
-        log's reserved space runs low.
-        """
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the keys to delete and their namespace, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`.
-        """
         for key in self.keys:
             check_asked_key(key)
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one written key range for each key to delete."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its keys and their overhead."""
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
 
     def write_count(self) -> int:
-        """Returns the number of keys to delete, each of which counts as one write in statistics."""
         return len(self.keys)

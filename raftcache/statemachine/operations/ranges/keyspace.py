@@ -45,19 +45,13 @@ class KeyspaceRead(Operation):
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Checks that the caller may use the namespace, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`.
-        """
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
@@ -78,13 +72,9 @@ class CountKeys(KeyspaceRead):
 
 @dataclass(slots=True)
 class ListKeys(KeyspaceRead):
-    """A read that lists about `limit` keys whose scan cursors (slot and key hash) are in `[lo, hi)`.
+    """A read for Redis' SCAN, which lists about `limit` keys whose cursors (slot and key hash) are in `[lo, hi)`.
 
-    It serves Redis' SCAN.
-
-    A page never ends between keys with the same cursor.
-
-    Result: a `ListKeysResult`.
+    A page never ends between keys with the same cursor. Result: a `ListKeysResult`.
     """
 
     lo: int
@@ -93,13 +83,7 @@ class ListKeys(KeyspaceRead):
     namespace: U32
 
     def read(self, table: KeyTable) -> ListKeysResult:
-        """Returns one page of keys.
-
-        It first builds a further part of the index of keys by cursor, and returns an empty page while that is
-        incomplete.
-
-        Raises: `Corruption`.
-        """
+        """First builds a further part of the `SlotIndex`, and returns an empty page while that is incomplete."""
         order = table.slot_indexes.get(self.namespace)
         if order is None:
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
@@ -110,9 +94,7 @@ class ListKeys(KeyspaceRead):
         return page
 
     def _fill(self, page: ListKeysResult, order: SlotIndex, table: KeyTable) -> int:
-        """Adds the live keys from the cursor `lo` on to `page` until a limit is reached, and returns the cursor of the
-        next page.
-        """
+        """Adds the live keys from the cursor `lo` on to `page` until a limit is reached. Returns the next cursor."""
         visited = size = key_bytes = last = 0
         for cursor, key in order.keys.since(self.lo):
             if cursor >= self.hi:
@@ -160,22 +142,15 @@ class PickKey(Operation):
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Checks that the caller may use the namespace, and returns `SHARD_WIDE` (no single slot).
-
-        Raises: `InvalidRequest`.
-        """
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one read range that covers all keys that may be picked."""
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)

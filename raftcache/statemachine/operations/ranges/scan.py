@@ -34,20 +34,13 @@ class Scan(Operation):
 
     @staticmethod
     def writes() -> bool:
-        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        """Validates the scan's bounds, page limits and namespace against `limits`, and returns `SHARD_WIDE` (no single
-        slot).
-
-        Raises: `InvalidRequest`.
-        """
         # One byte more than a key may have: `key + b"\0"` is how to start after a key.
         longest = limits.key_bytes_max + 1
         for name, bound in (("lo", self.lo), ("hi", self.hi or b"")):
@@ -74,13 +67,10 @@ class Scan(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the one key range `[lo, hi)` that the scan reads."""
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: its bounds, its start and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"") + len(self.start)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the scan's own byte limit for one page, as the bound for the bytes of values in its result."""
         return self.bytes_max
