@@ -69,13 +69,11 @@ class Change:
         return None if self.new is None else decode_record(self._record_key(), self.new)
 
     def _record_key(self) -> bytes:
-        """Returns the key under which the storage engine holds the changed key."""
         return data_prefix(self.namespace) + stored_key(self.key)
 
 
 class ChangeList:
-    """The key changes that applying one log entry (or a part of an expensive one) has made, stored as one list for each
-    field of `Change`.
+    """The changes of one step of apply, stored as one list for each field of `Change`.
 
     Every put adds a change, so this layout avoids an object per change for the garbage collector to track. Read the
     lists directly where speed matters, and iterate otherwise.
@@ -121,7 +119,6 @@ class ChangeList:
         return len(self.keys)
 
     def __getitem__(self, at: int) -> Change:
-        """Returns the key change at position `at` as a new `Change` object."""
         return Change(
             self.kinds[at], self.namespaces[at], self.keys[at], self.revisions[at], self.olds[at], self.news[at]
         )

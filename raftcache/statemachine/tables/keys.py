@@ -92,9 +92,7 @@ from raftcache.statemachine.tables.usage import NamespaceUsage
 RECORD_WORK_BYTES: Final = 1 << 10
 """The fixed cost that each lookup or write of a record adds to `KeyTable.work_bytes`. It stands for 1 to 2 us."""
 LONG_KEY_WORK: Final = 6
-"""The work that each byte of a long key adds to `KeyTable.work_bytes` when the key is looked up or written. It accounts
-for hashing the key.
-"""
+"""The cost that hashing each byte of a long key adds to `KeyTable.work_bytes`."""
 NO_PAUSE: Final = 1 << 60
 """A work limit that `KeyTable.work_bytes` never reaches, for callers that do not want to pause."""
 
@@ -108,9 +106,7 @@ _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
 _unpack_past: Final = Struct(">2x8s8xQ").unpack_from
-"""Reads the create revision (as raw bytes) and the version from a record's head, which is all that an overwrite
-needs.
-"""
+"""Reads what an overwrite needs of a record's head: the create revision, as raw bytes, and the version."""
 
 
 class KeyTable:
@@ -142,10 +138,7 @@ class KeyTable:
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
         self.eviction_policies: dict[int, EvictionPolicy] = {}
-        """The eviction order of each namespace with an LRU or S3-FIFO policy, by namespace number.
-
-        The node adds and removes them.
-        """
+        """The policy of each namespace that evicts by LRU or S3-FIFO. The node adds and removes them."""
         self.evicted: dict[int, int] = {}
         """The number of keys that were evicted, by namespace, since the node last emptied this for its metrics."""
         self.expired: dict[int, int] = {}
@@ -162,14 +155,9 @@ class KeyTable:
         self.time_of_day_ms = 0
         """The lower bound of the wall-clock time that the entry being applied states, in milliseconds since 1970."""
         self.ahead_ms = 0
-        """During a read, the reader's estimate of how far shard time has advanced past `clock_ms`.
-
-        It is 0 during apply.
-        """
+        """During a read, the reader's estimate of how far shard time is past `clock_ms`. It is 0 during apply."""
         self.hid_early = False
-        """Whether the current read has hidden a key that is expired by the reader's estimate, but not yet by the
-        log.
-        """
+        """Whether the current read has hidden a key that is expired only because of `ahead_ms`."""
         self.changed_locks: dict[bytes, None] = {}
         """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
         self.owned = _ALL_SLOTS
@@ -197,7 +185,7 @@ class KeyTable:
         key is removed, as in a RENAME.
         """
         self.copy_tracker: CopyTracker | None = None
-        """What notes the changes of records while this node copies them for a split, or None."""
+        """The tracker of changed records while this node copies them for a split, or None."""
 
     def set_owned_slots(self, ranges: SlotRanges) -> None:
         """Sets the slots that the shard serves to exactly these `[lo, hi)` ranges."""
@@ -207,10 +195,8 @@ class KeyTable:
         self.owned = bytes(owned)
 
     def forget_unused(self) -> None:
-        """Frees the memory of the indexes for Redis' SCAN that nobody has used for a while, and of dropped namespaces
-        that have no keys left.
-
-        Call it once per tick. It changes no replicated state.
+        """Frees the memory of idle slot indexes, and of dropped namespaces that have no keys left. Call it once per
+        tick. It changes no replicated state.
         """
         for namespace, order in list(self.slot_indexes.items()):
             order.idle_ticks += 1
@@ -233,10 +219,7 @@ class KeyTable:
         return None if entry is None else self.if_alive(entry)
 
     def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """Returns the stored entry of `key` even if it is expired, or None.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Like `get`, but returns an expired entry too."""
         if len(key) <= PLAIN_KEY_BYTES_MAX:
             return self.stored_under(key, namespace)
         self.work_bytes += LONG_KEY_WORK * len(key)
@@ -244,10 +227,7 @@ class KeyTable:
         return entry if entry is not None and entry.key == key else None
 
     def stored_under(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """Returns the entry that has the stored key `key` even if it is expired, or None.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Like `stored`, but takes a stored key."""
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
         self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
@@ -297,10 +277,7 @@ class KeyTable:
         return first
 
     def fixed_lifetime(self, ttl_ms: int, namespace: int) -> Lifetime:
-        """Returns the expiry, as a `Lifetime`, of a key that is written now with a fixed TTL.
-
-        A `ttl_ms` of 0 means the namespace's default TTL.
-        """
+        """Returns the lifetime of a key that is written now with a fixed TTL. 0 means the namespace's default TTL."""
         if not ttl_ms:
             ttl_ms = self.namespaces.default_ttls_ms.get(namespace, 0)
         return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
@@ -341,10 +318,7 @@ class KeyTable:
         return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
     def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
-        """Returns whether the namespace exists and its quota admits these puts even if every key is new.
-
-        It reads no record.
-        """
+        """Returns whether the namespace exists and has quota for these puts even if all are new. It reads no record."""
         if namespace not in self.namespaces.limited:
             return namespace in self.namespaces.shares
         size = 0
@@ -368,8 +342,7 @@ class KeyTable:
                 self.hits.setdefault(namespace, []).append(key)
 
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
-        """Evicts the stored `keys` in order, at one revision, until the namespace fits into this shard's quota share
-        (its part of the namespace's cluster-wide limit).
+        """Evicts the stored `keys` in order, at one revision, until the namespace fits into this shard's quota share.
 
         It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
@@ -407,13 +380,7 @@ class KeyTable:
     def put(
         self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot], pause_at: int
     ) -> int:
-        """Writes unconditional puts that share one TTL, each at its own revision, and returns how many it wrote.
-
-        It returns early once the work counter `work_bytes` has reached `pause_at`, or after a put has found an expired
-        lease, which the caller must first end by running `pending_work`.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Like `write`, for puts that share one fixed TTL and each take their own revision."""
         lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
         return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
 
@@ -429,15 +396,11 @@ class KeyTable:
         pause_at: int = NO_PAUSE,
         collections: set[bytes] | None = None,
     ) -> int:
-        """Writes `values` under `keys`, in order, and returns how many it wrote.
-
-        A value of None deletes the key, which must be there. `lifetimes` are the TTLs and leases that the written keys
-        get.
+        """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes a key, which must exist.
 
         With `together`, all writes share one revision and all are made. Otherwise each has its own revision, and the
-        call returns early in two cases: `work_bytes`, the running total of record bytes that this table has read and
-        written, has reached `pause_at`; or a key's old value belongs to an expired lease, which the caller must first
-        end by running `pending_work`.
+        call returns early in two cases: `work_bytes` has reached `pause_at`; or a key's old value belongs to an expired
+        lease, which the caller must first end by running `pending_work`.
 
         `slots` are the slots of the keys, if they are known. The shard must own them. The values of the keys in
         `collections` are the roots of collections, which requires `together`.
@@ -515,9 +478,7 @@ class KeyTable:
         self._expired_leases.clear()
 
     def next_revision(self) -> None:
-        """Increments the shard's revision (its counter of writes), so that later calls of `put_record` and `discard`
-        use the new one.
-        """
+        """Takes a new revision, for the following calls of `put_record` and `discard`."""
         self.revision = Revision(self.revision + 1)
 
     def put_record(
@@ -555,10 +516,7 @@ class KeyTable:
         )
 
     def import_record(self, record_key: bytes, record: bytes | None) -> None:
-        """Stores a verified record of the shard that is being split into this one, or deletes it if it is None.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Stores a verified record of the parent shard; None deletes. Raises: `Corruption`, `UnsupportedVersion`."""
         old = self._verified_record(record_key)
         if old is None and record is None:
             self.fingerprints.check_absent(record_key)
@@ -568,11 +526,7 @@ class KeyTable:
             self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
-        """Removes a key that has a record, at the current revision. `kind` tells watches why: deleted, expired or
-        evicted.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Removes a key that has a record, at the current revision. Raises: `Corruption`, `UnsupportedVersion`."""
         key = stored_key(key)
         record_key = data_prefix(namespace) + key
         self._replace(
@@ -580,10 +534,7 @@ class KeyTable:
         )
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
-        """Removes the stored `keys` at one new revision. Each must have a record and be listed once; they may lie in
-        any slots.
-
-        `kind` tells subscribers why.
+        """Removes the stored `keys`, of any slots, at one new revision. Each must have a record and be listed once.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -618,8 +569,7 @@ class KeyTable:
         self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def _verified_record(self, record_key: bytes) -> bytes | None:
-        """Returns the current record under `record_key`, or None, and verifies its checksum unless it was written
-        recently.
+        """Returns the current record, or None. It verifies the checksum unless the record is in the active memtable.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -644,10 +594,7 @@ class KeyTable:
         old: bytes | None,
         new: bytes | None,
     ) -> None:
-        """Replaces a key's verified record `old` by `new`, and updates the state hash, the usage and all indexes.
-
-        `key` is the stored key. None stands for an absent record. Every change of a key goes through this method.
-        """
+        """Replaces the verified record `old` of the stored key `key` by `new`. None stands for an absent record."""
         slot_hash = self.hashes.touch(slot)
         used = self.usage.get(namespace)
         if used is None:
@@ -747,9 +694,7 @@ class KeyTable:
             self.put_record(key, GARBAGE, ranges)
 
     def add_garbage(self, prefix: bytes, ranges: list[PageRange]) -> None:
-        """Notes that some pages of the collection with this `page_prefix` are to be deleted. `ranges` are their
-        numbers, and must not be empty.
-        """
+        """Marks pages of the collection with this `page_prefix` as garbage. `ranges` must not be empty."""
         self.put_record(page_record_key(prefix, ranges[0][0]), GARBAGE, encode_ranges(ranges))
 
     # --- Leases -------------------------------------------------------------------------------------------------------
@@ -759,7 +704,7 @@ class KeyTable:
         return self.get(key_of(lease), LEASES) is not None
 
     def lease_members(self, lease: int) -> bytes:
-        """Returns the encoded list of the stored keys that are attached to `lease`. It reads none of their values."""
+        """Returns the encoded list of the whole keys that are attached to `lease`. It reads none of their values."""
         entry = self.stored(key_of(lease), MEMBERS)
         return NO_MEMBERS if entry is None else entry.value
 
@@ -786,20 +731,12 @@ class KeyTable:
             yield
 
     def lock_claims(self, lock: bytes) -> list[int]:
-        """Returns the ids of all stored leases that hold or wait for the lock whose record has the key `lock`, oldest
-        first.
-
-        Some may have expired.
-        """
+        """Returns the leases in the queue with this `lock_key`, oldest first. Some may have expired."""
         entry = self.stored(lock, LOCKS)
         return [] if entry is None else decode_claims(entry.value)
 
     def set_lock_claims(self, lock: bytes, leases: list[int]) -> None:
-        """Stores `leases` as the queue of the lock whose record has the key `lock` (its holder and waiters, oldest
-        first), or deletes the queue if it is empty.
-
-        It also notes the lock in `changed_locks`.
-        """
+        """Stores the queue with this `lock_key`, or deletes it if it is empty, and notes it in `changed_locks`."""
         if leases:
             self.put_record(lock, LOCKS, encode_claims(leases))
         else:

@@ -67,10 +67,9 @@ def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms,
 
 
 def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTerms:
-    """Returns the parameters of a live lease that `requester` may renew and attach keys to.
+    """Returns the terms of a lease that `requester` may renew and attach keys to.
 
-    Raises: `LeaseExpired`, with one message for all cases, if the lease is gone, `requester` may not use it, or its
-    lock's namespace was dropped.
+    Raises: `LeaseExpired` where `find` returns None, with one message for all cases.
     """
     found = find(table, lease, requester)
     if found is None:
@@ -125,10 +124,7 @@ def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
 
 
 def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> None:
-    """Checks that `lease` can take the keys `joining`.
-
-    Raises: `InvalidRequest` if it would have more than `LEASE_KEYS_MAX` keys, or `LEASE_KEY_BYTES_MAX` bytes of keys.
-    """
+    """Raises `InvalidRequest` if the keys `joining` take `lease` beyond `LEASE_KEYS_MAX` or `LEASE_KEY_BYTES_MAX`."""
     count, size = measure_members(table.lease_members(lease), joining)
     if size > LEASE_KEY_BYTES_MAX:
         raise InvalidRequest(
@@ -142,9 +138,7 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
 
 
 def queue(table: KeyTable, lock: bytes) -> list[int]:
-    """Returns the lease ids of a lock's holder and of everybody queued behind it, or an empty list if the lock is free.
-    `lock` is the key of the lock's record, from `lock_key`.
-    """
+    """Returns the leases of the holder and the waiters of the lock with this `lock_key`, or none if it is free."""
     found = table.lock_claims(lock)
     for position, lease in enumerate(found):
         if table.is_lease_alive(lease):
@@ -184,7 +178,5 @@ def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token:
 
 
 def raise_fence(table: KeyTable, key: bytes, value: bytes) -> None:
-    """Stores the record that `check_fence` has returned as `key` and `value`, so that the slot refuses writes with
-    lower fencing tokens of that lock from now on.
-    """
+    """Stores the record that `check_fence` has returned, so that the slot refuses lower tokens from now on."""
     table.put_record(key, FENCES, value, Lifetime(table.clock_ms + FENCE_TTL_MS))

@@ -88,8 +88,7 @@ class MetaRecord:
 
 @dataclass(slots=True, kw_only=True)
 class AppliedState(MetaRecord):
-    """The stored record that describes a shard's state as last written to the store: its applied index and term,
-    revision, clock, counts and hashes.
+    """The position, counts and hashes of a shard's state as of its last flush.
 
     It is deleted before a write-back and written last in a flush, so its presence marks the store as consistent.
     """
@@ -184,10 +183,7 @@ class StoredConfiguration(MetaRecord):
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class SessionLimits(MetaRecord):
-    """The stored record of a shard's session limits.
-
-    They decide which commands are refused, so all replicas must have the same.
-    """
+    """A shard's session limits. They decide which commands are refused, so all replicas must have the same."""
 
     window: U32
     reply_bytes_max: U64
@@ -196,9 +192,7 @@ class SessionLimits(MetaRecord):
 
     @staticmethod
     def of(limits: LimitsSection) -> "SessionLimits":
-        """Returns those of a node's configured `limits` that concern client sessions, for storing them in a new
-        shard.
-        """
+        """Returns the session limits among a node's `limits`."""
         return SessionLimits(
             window=limits.session_window,
             reply_bytes_max=limits.session_reply_bytes_max,

@@ -39,9 +39,7 @@ from raftcache.statemachine.tables.namespaces import (
 from raftcache.statemachine.tables.usage import NamespaceUsage
 
 CREATIONS_TAG_BYTES: Final = 8
-"""The number of leading bytes of a key set tag (`NamespaceTable.key_set_tag_of`) that change only when a key is
-created, and not when one is removed.
-"""
+"""The number of leading bytes of `NamespaceTable.key_set_tag_of` that change only when a key is created."""
 
 _KEY_SET_TAG = Struct(">QQ")
 
@@ -71,32 +69,20 @@ class QuotaDemand:
         self.victim_bytes = (7 * self.victim_bytes + size) >> 3 if self.victim_bytes else size
 
     def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
-        """Records that a write needed `size` bytes and `keys` keys of quota, so that the cluster's controller can give
-        this shard a larger part of the namespace's quota.
-        """
+        """Records the quota that a write has lacked, so that the controller can give this shard a larger share."""
         self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
 
 
 class NamespaceTable:
-    """The namespaces that one shard knows, with their quota shares, usage and statistics.
-
-    It decides which writes fit.
-    """
+    """The namespaces of one shard, with their quota shares, usage and statistics. It decides which writes fit."""
 
     def __init__(self, usage: dict[int, NamespaceUsage]) -> None:
-        """Creates a shard's table of namespaces, with only the default one in it.
-
-        `usage` has the key and byte counts by namespace number, and is shared with the `KeyTable`, which keeps it up to
-        date.
-        """
+        """Starts with only the default namespace. `usage` is shared with the `KeyTable`, which keeps it up to date."""
         self._usage = usage
         self.allocation = FIRST_ALLOCATION
         self.shares: dict[int, QuotaShare] = {}
         self.stats: dict[int, NamespaceStats] = {}
-        """The statistics of the default namespace and of each named one, by number.
-
-        It has the same keys as `shares`.
-        """
+        """The statistics of each namespace in `shares`."""
         self.demand: dict[int, QuotaDemand] = {}
         # Each operation looks into the next two. Compiled code reads them faster than the fields of `shares`.
         self.default_ttls_ms: dict[int, int] = {}
@@ -109,10 +95,7 @@ class NamespaceTable:
         self.adopt(FIRST_ALLOCATION)
 
     def adopt(self, allocation: QuotaAllocation) -> None:
-        """Replaces the shard's namespaces and quota shares by the given ones.
-
-        Namespaces that remain keep their statistics.
-        """
+        """Replaces the shard's namespaces and quota shares. Namespaces that remain keep their statistics."""
         self.allocation = allocation
         self.shares = {share.namespace.number: share for share in allocation.shares}
         self.stats = {number: self.stats.get(number) or NamespaceStats() for number in self.shares}
@@ -155,11 +138,7 @@ class NamespaceTable:
         return max(1, bytes_max * used.keys // max(1, own_bytes))
 
     def excess(self, number: int) -> tuple[int, int]:
-        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share (its part of
-        the namespace's cluster-wide limit).
-
-        Negative values are free quota.
-        """
+        """Returns the bytes and keys that an existing namespace holds beyond its share. Free quota is negative."""
         share, used = self.shares[number], self.usage(number)
         return used.record_bytes - share.bytes_max, used.keys - share.keys_max
 
@@ -201,11 +180,8 @@ class NamespaceTable:
         return _OUTDATED if epoch < share.namespace.renamed_epoch else _SUSPENDED
 
     def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
-        """Returns whether a write may add this many bytes and keys to an existing namespace.
-
-        A namespace with an eviction policy admits writes beyond this shard's part of its quota, as long as there is
-        something to evict. A write that fits also withdraws the shard's request for more quota, if it is at least as
-        large as that request.
+        """Returns whether a write may add this many bytes and keys to an existing namespace. A write that fits also
+        withdraws the shard's demand for more quota, if it is at least as large as that demand.
         """
         excess_bytes, excess_keys = self.excess(number)
         if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
@@ -218,12 +194,7 @@ class NamespaceTable:
         return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
-        """Returns the `Failure` for a write that would exceed this shard's share of the quota of the namespace with the
-        id `number`.
-
-        It also records the demand, so that the cluster's quota allocator can give this shard a part of the other
-        shards' shares.
-        """
+        """Returns the `Failure` for a write that exceeds the shard's share, and records its demand for quota."""
         share, used = self.shares[number], self.usage(number)
         name = share.namespace.name
         if added_bytes > share.namespace.bytes_max:

@@ -63,10 +63,7 @@ class Namespace:
 
 
 class QuotaShare(Struct, frozen=True, array_like=True):
-    """One shard's share of a namespace's quota: the bytes and keys that the shard may hold.
-
-    A value of 0 allows nothing.
-    """
+    """The bytes and keys of a namespace's quota that one shard may hold. A value of 0 allows nothing."""
 
     namespace: Namespace
     bytes_max: U64 = UNLIMITED
@@ -84,9 +81,7 @@ class QuotaAllocation:
     epoch: U64
     """The epoch of the cluster's namespace list that this allocation was made from."""
     next_number: U32
-    """The lowest serial number (the number without the bit `PINNED`) that a new namespace can get. A namespace with a
-    lower one that is not in `shares` was dropped.
-    """
+    """The lowest `serial_of` that a new namespace can get. A lower one that is not in `shares` was dropped."""
     shares: tuple[QuotaShare, ...]
     """The shard's quota share of each namespace, starting with the default namespace."""
     token_floor: U64 = 0

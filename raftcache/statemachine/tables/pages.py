@@ -44,9 +44,7 @@ class PageUpdate:
 
 
 class PageDeleter:
-    """Deletes pages of collections for one command, up to `pages_max` pages and
-    `MAINTENANCE_RECORD_BYTES_MAX` bytes.
-    """
+    """Deletes pages for one command, up to `pages_max` pages and `MAINTENANCE_RECORD_BYTES_MAX` bytes."""
 
     def __init__(self, table: KeyTable, pages_max: int) -> None:
         self._table = table
@@ -58,9 +56,7 @@ class PageDeleter:
         return self._pages_left <= 0 or self._bytes_left <= 0
 
     def free(self, prefix: bytes, numbers: list[int]) -> None:
-        """Deletes the pages with these ascending `numbers` of the collection whose page keys begin with `prefix`. Those
-        beyond the command's limit are marked as garbage instead.
-        """
+        """Deletes the pages with these ascending `numbers`. Those beyond the limit are marked as garbage instead."""
         ranges: list[PageRange] = []
         for number in numbers:
             if not self.is_exhausted():
@@ -73,9 +69,8 @@ class PageDeleter:
             self._table.add_garbage(prefix, ranges[at : at + GARBAGE_RANGES_MAX])
 
     def collect(self, garbage_key: bytes) -> None:
-        """Deletes the unused pages that are listed in the garbage record under `garbage_key`, until this deleter
-        reaches its limit of pages or bytes. It removes the record if all are gone, and otherwise rewrites it with the
-        remaining pages. It does nothing if there is no such record.
+        """Deletes the pages that a garbage record lists, up to the limit, and then shortens or removes the record. It
+        does nothing if there is no such record.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -95,9 +90,7 @@ class PageDeleter:
             table.discard(garbage_key, GARBAGE, ChangeKind.DELETED)
 
     def _delete_range(self, prefix: bytes, lo: int, hi: int) -> int:
-        """Deletes the stored pages with numbers in `[lo, hi)` in order, until this deleter reaches its limit of pages
-        or bytes. Returns the number below which no page of the range is left.
-        """
+        """Deletes the pages `[lo, hi)` in order, up to the limit. Returns the number below which none is left."""
         first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
         found = self._table.fingerprints.checked_keys(first, end, self._pages_left)
         self._pages_left -= not found

@@ -44,16 +44,10 @@ from raftcache.statemachine.tables.session_record import SESSION_RECORD, Session
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 SHARD_BITS = 16
-"""The low bits of a session id, which hold the shard, so that ids are unique across shards.
-
-The other 47 bits count from 1.
-"""
+"""The low bits of a session id, which hold its shard and so make it unique. The other 47 bits count from 1."""
 
 REPLY_OVERHEAD_BYTES = 128
-"""The memory of one cached reply beyond its bytes (dict slot, int and bytes header).
-
-It counts towards the byte limits.
-"""
+"""The memory that a cached reply counts for beyond its bytes: a dict slot, an int and a bytes header."""
 
 DIGEST_BYTES: Final = 16
 """The length of the hash of an operation, which is cached with the operation's reply to recognize a true retry."""
@@ -72,9 +66,7 @@ By default each holds at most 1/32 of the shard's limit.
 """
 
 OWNER_WORK_BYTES: Final = 512
-"""The cost, in `KeyTable.work_bytes`, of looking at one user's sessions to choose one to close. It stands
-for 0.5 us.
-"""
+"""The cost, in `KeyTable.work_bytes`, of looking at one user's sessions to choose one to close: 0.5 us."""
 
 SAMPLE_SESSIONS = 128
 SAMPLE_BYTES = 32 << 10
@@ -113,9 +105,7 @@ class SessionStamp:
 
 @dataclass(slots=True)
 class ReplyRun:
-    """The cached replies of successful puts with the sequence numbers `[lo, hi)` and consecutive revisions, stored as
-    one range.
-    """
+    """The cached replies of successful puts with the sequence numbers `[lo, hi)` and consecutive revisions."""
 
     lo: int
     hi: int
@@ -142,10 +132,7 @@ class ShardSession:
     """The bytes of the cached replies in `replies` and `runs`, including overhead."""
     used_index: Index = Index(0)
     used_position: int = 0
-    """The position of the session's last command within the log entry `used_index`.
-
-    Together they order sessions by use.
-    """
+    """The position of the session's last command in the entry `used_index`. Together they order sessions by use."""
     runs: list[ReplyRun] = field(default_factory=list)
     """Cached replies of batched puts, stored as ranges so that a batch costs no more than one put.
 
@@ -153,9 +140,7 @@ class ShardSession:
     """
 
     def unfold_runs(self) -> None:
-        """Converts the cached replies of batched puts, which `runs` keeps compactly as ranges, into one entry of
-        `replies` for each sequence number.
-        """
+        """Moves the replies in `runs` to `replies`, one for each sequence number."""
         for run in self.runs:
             for sequence in range(run.lo, run.hi):
                 self.replies[sequence] = sequence + run.offset
@@ -168,9 +153,7 @@ class SessionTable:
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
         assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
         self.last_number = last_number
-        """The number in the id of the last session that was opened, or 0 if there was none. The state machine stores
-        it.
-        """
+        """The number in the id of the last session that was opened, or 0. The state machine stores it."""
         self._shard = shard
         self._limits = limits
         # Each write reads these. Compiled code reads its own fields faster than those of `limits`.
@@ -180,9 +163,7 @@ class SessionTable:
         self._sessions: dict[int, ShardSession] = {}
         """The sessions by id, in ascending order."""
         self._by_owner: dict[UserId, dict[int, ShardSession]] = {}
-        """The sessions of each user who has any, by id, least recently used first. Each use removes a session and
-        inserts it again.
-        """
+        """The sessions of each user who has any, by id, least recently used first."""
         self._latest: ShardSession | None = None
         """The most recently used session, or None. It saves lookups, because a batch uses one session many times."""
         self._reply_bytes = 0
@@ -192,10 +173,7 @@ class SessionTable:
         """The hash of each session's stored record, by session id."""
         self._hash = 0
         self._unwritten: dict[int, None] = {}
-        """The ids of the sessions that the current flush still has to write.
-
-        Such a session is written before it is next changed.
-        """
+        """The ids of the sessions that the current flush has yet to write. Each is written before it next changes."""
         self._records: Records | None = None
         """The store that the current flush writes to."""
 
@@ -266,9 +244,7 @@ class SessionTable:
     # --- For the machine, while it applies ---
 
     def opening_work_bytes(self) -> int:
-        """Returns the CPU cost of choosing a session to evict at the next `open`, in the units of
-        `KeyTable.work_bytes`. It is 0 while the shard has room for another session.
-        """
+        """Returns the cost, in `KeyTable.work_bytes`, of choosing a session to evict at the next `open`, or 0."""
         return OWNER_WORK_BYTES * len(self._by_owner) if len(self._sessions) >= self._limits.sessions_max else 0
 
     def open(self, owner: UserId, index: Index, position: int, number_min: int) -> int:
@@ -297,12 +273,10 @@ class SessionTable:
         return True
 
     def admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
-        """Decides whether the command with this `stamp` (session id and sequence number) is executed.
+        """Decides whether the command at `position` in the entry `index` is executed.
 
-        `index` and `position` locate it in the log.
-
-        Returns the session if the command is new; the caller executes it and calls `cache_reply`. Otherwise it returns
-        the result to send: the cached reply of a retry, or a `Failure`.
+        Returns the session if `stamp` is new; the caller executes the command and calls `cache_reply`. Otherwise it
+        returns the result to send: the cached reply of a retry, or a `Failure`.
         """
         session_id = stamp.session
         session = self._latest
@@ -362,8 +336,7 @@ class SessionTable:
             self._evict_for_bytes(session)
 
     def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> ShardSession | None:
-        """Checks at once that `count` puts, numbered consecutively from the session id and sequence number in `stamp`,
-        are new and may be executed, and returns their client session.
+        """Admits `count` puts at once, which are numbered consecutively from `stamp`, and returns their session.
 
         It returns None if any of them is a retry or would be refused. The caller must then admit them one by one.
         """
@@ -391,17 +364,13 @@ class SessionTable:
         return session
 
     def cache_run_replies(self, session: ShardSession, sequence: int, revision: int, count: int) -> None:
-        """Caches the replies of `count` successful puts, numbered from `sequence`, whose revisions start at `revision +
-        1`.
-        """
+        """Caches the replies of `count` successful puts, numbered from `sequence`, which followed `revision`."""
         session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
 
     def _unknown(self, session_id: int) -> Failure:
-        """Returns the `SESSION_EXPIRED` failure for a write whose session this shard does not have, because it has
-        ended or belongs to another shard or user. The message does not tell a foreign session from a missing one.
-        """
+        """Returns the failure for an unknown session. It does not tell another user's session from a missing one."""
         if shard_of_session(session_id) == self._shard:
             why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here by this user"
         else:
@@ -413,9 +382,7 @@ class SessionTable:
         )
 
     def _refuse(self, session: ShardSession, sequence: int) -> Failure:
-        """Returns the failure for a write that its session cannot accept: its sequence number is already acknowledged
-        or too far ahead, or the session caches too many bytes of replies.
-        """
+        """Returns the failure for a sequence number outside the window, or for a session with too many reply bytes."""
         first, limits = session.first_unacked, self._limits
         if sequence < first:
             why = f"its reply was acknowledged: every number below {first} was"
@@ -521,10 +488,7 @@ class SessionTable:
         self._touched[session_id] = None
 
     def _remove(self, session_id: int) -> None:
-        """Removes a session with its cached replies from memory, and has the next flush delete its stored record.
-
-        If the running flush still needs the session, it is written first.
-        """
+        """Removes a session from memory, after writing it for the running flush. The next flush deletes its record."""
         if session_id in self._unwritten:
             self._write(session_id)
         session = self._sessions.pop(session_id)
@@ -544,10 +508,7 @@ class SessionTable:
     # --- Records ---
 
     def begin_flush(self, records: Records) -> None:
-        """Starts a flush.
-
-        `flush_some` then writes the sessions that changed since the last flush to `records`, as they are now.
-        """
+        """Starts a flush. `flush_some` then writes the changed sessions to `records`, as they are now."""
         assert not self._unwritten, f"{len(self._unwritten)} sessions of the flush before are not written yet"
         self._unwritten, self._touched = self._touched, {}
         self._records = records
@@ -555,17 +516,13 @@ class SessionTable:
         self._latest = None
 
     def flush_some(self, most: int) -> bool:
-        """Stores up to `most` of the changed sessions that `begin_flush` has scheduled, and returns whether the flush
-        is finished.
-        """
+        """Stores up to `most` sessions of the running flush, and returns whether it is finished."""
         for session_id in list(islice(self._unwritten, most)):
             self._write(session_id)
         return not self._unwritten
 
     def _write(self, session_id: int) -> None:
-        """Writes one session of the running flush to the store, or deletes its record if it has ended, and updates the
-        hash over all stored sessions.
-        """
+        """Stores one session of the running flush, or deletes its record if it has ended, and updates the hash."""
         records = self._records
         assert records is not None, "a session is written without a flush"
         del self._unwritten[session_id]
@@ -583,11 +540,7 @@ class SessionTable:
 
     @staticmethod
     def load(records: Records, shard: ShardId, last_number: int) -> "SessionTable":
-        """Loads a shard's client sessions, which deduplicate retried writes, from its stored `records`. `last_number` is
-        the number in the newest session id that the shard has given out, so that no id is used twice.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Loads a shard's sessions from `records`. Raises: `Corruption`, `UnsupportedVersion`."""
         found: list[ShardSession] = []
         sessions = SessionTable(SessionLimits.load(records), shard, last_number)
         for key, record in records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS)):
@@ -613,9 +566,7 @@ def _last_use(session: ShardSession) -> tuple[int, int, int]:
 
 
 def _cached_result(reply: bytes | int) -> Result:
-    """Returns the result to send for a retried write, from the `reply` that its session has cached: an encoded result,
-    or just the revision of a plain successful write.
-    """
+    """Returns the result for a retry, given its cached `reply`."""
     if isinstance(reply, int):
         return WriteResult(Revision(reply))
     result = decode_result(reply[1 + DIGEST_BYTES :] if reply.startswith(_DIGEST_FOLLOWS) else reply)
@@ -628,9 +579,7 @@ def _size(reply: bytes | int) -> int:
 
 
 def _refused_stamp(stamp: SessionStamp) -> Failure:
-    """Returns the `Failure` for a write whose session id and sequence numbers in `stamp` are already known to be
-    invalid.
-    """
+    """Returns the `Failure` for a stamp that is already known to fail its own `check`."""
     try:
         stamp.check()
     except InvalidRequest as refusal:
@@ -651,10 +600,7 @@ def _encode(session: ShardSession) -> bytes:
 
 
 def _decode(key: bytes, record: bytes) -> ShardSession:
-    """Verifies and decodes the stored record of a client session, with its cached replies.
-
-    Raises: `Corruption`, `UnsupportedVersion`.
-    """
+    """Verifies and decodes a session's record. Raises: `Corruption`, `UnsupportedVersion`."""
     body = unseal(key, record)
     try:
         stored = SESSION_RECORD.decode(body)

@@ -85,12 +85,7 @@ class HashPage:
 
 
 class StateHash:
-    """The record count and the sum of record checksums of each slot in a shard.
-
-    Replicas compare their total to detect divergence.
-
-    A writer updates the `SlotHash` that `touch` returns.
-    """
+    """The `SlotHash` of each slot in a shard. A writer updates the one that `touch` returns."""
 
     def __init__(self) -> None:
         self._pages: list[HashPage | None] = [None] * (SLOT_COUNT // PAGE_SLOTS)
@@ -101,11 +96,7 @@ class StateHash:
         """The numbers of the pages that are in the store. It is a dict because a set's order is not deterministic."""
 
     def touch(self, slot: int) -> SlotHash:
-        """Returns the key count and checksum sum of `slot`, for a caller that writes a key there to update, and marks
-        them to be stored by the next flush.
-
-        The returned object may be changed until the next flush begins.
-        """
+        """Marks the hash of `slot` as changed, and returns it. The caller may update it until the next flush begins."""
         number = slot // PAGE_SLOTS
         page = self._pages[number]
         if page is None:
@@ -123,15 +114,11 @@ class StateHash:
                 _ = page.slots[slot % PAGE_SLOTS]
 
     def _written(self) -> list[tuple[int, HashPage]]:
-        """Returns the number and content of each page (the hashes of `PAGE_SLOTS` adjacent slots) that was ever written
-        to or loaded.
-        """
+        """Returns each page that was ever written to or loaded, with its number."""
         return [(number, page) for number, page in enumerate(self._pages) if page is not None]
 
     def total(self) -> int:
-        """Returns the state hash, which replicas compare to detect divergence: the sum of the checksums of all key
-        records, modulo 2^128.
-        """
+        """Returns the state hash of the whole shard."""
         high = low = 0
         for _, page in self._written():
             for slot_hash in page.slots:
@@ -177,11 +164,7 @@ class StateHash:
         }
 
     def short_hashes(self) -> dict[int, list[int]]:
-        """Returns the low 32 bits of each slot's hash, as one list for each page (group of `PAGE_SLOTS` adjacent
-        slots), by its number.
-
-        They show in which slots replicas differ.
-        """
+        """Returns the low 32 bits of each slot's hash, by page number. They show in which slots replicas differ."""
         return {number: [slot_hash.low & _LOW_BITS for slot_hash in page.slots] for number, page in self._written()}
 
     def of(self, slot: Slot) -> tuple[int, int]:
@@ -191,20 +174,15 @@ class StateHash:
         return slot_hash.count, slot_hash.hash()
 
     def begin_flush(self) -> None:
-        """Starts to store the per-slot key counts and hashes that have changed.
-
-        Later calls of `flush_some` write them as they are now, even if they change again meanwhile.
-        """
+        """Starts a flush. `flush_some` then writes the changed pages as they are now, even if they change again."""
         assert not self._frozen, "the pages of the flush before are not written yet"
         for number, page in self._written():
             if page.touched:
                 self._frozen[number], page.touched = page.slots, False
 
     def flush_some(self, records: Records, most: int) -> bool:
-        """Writes to `records` up to `most` of the pages (hashes of `PAGE_SLOTS` adjacent slots) that `begin_flush` has
-        scheduled, and returns whether the flush is finished.
-
-        An empty page is deleted, so that the stored records depend only on the state.
+        """Stores up to `most` pages of the running flush, and returns whether it is finished. An empty page is deleted,
+        so that the stored records depend only on the state.
 
         Raises: `Corruption` if a slot without records has a nonzero hash.
         """
@@ -220,19 +198,15 @@ class StateHash:
         return not self._frozen
 
     def flush(self, records: Records) -> None:
-        """Writes all changed per-slot key counts and hashes to `records` in one call.
-
-        Raises: `Corruption` if a slot without records has a nonzero hash.
-        """
+        """Stores all changed pages in one call. Raises: `Corruption`, as `flush_some` does."""
         self.begin_flush()
         self.flush_some(records, SLOT_COUNT)
 
     def delete_stored_pages(self, records: Records) -> None:
-        """Deletes the records that store the key count and the hash of each slot (the hash pages). The next flush
-        writes them again.
+        """Deletes the pages from `records`. The next flush writes them again.
 
-        These records sort right after the keys. If a flush inserted many ascending keys before them, LMDB would leave
-        its B-tree pages only a quarter full.
+        They sort right after the keys. If a flush inserted many ascending keys before them, LMDB would leave its B-tree
+        pages only a quarter full.
         """
         for number in self._stored:
             records.delete(page_key(number))
@@ -257,18 +231,12 @@ class StateHash:
 
 
 def _u32(data: bytes, at: int) -> int:
-    """Reads a big-endian 32-bit integer at offset `at`.
-
-    Compiled, it takes a quarter of the time of `struct` or `int.from_bytes`.
-    """
+    """Reads a big-endian u32. Compiled, it takes a quarter of the time of `struct` or `int.from_bytes`."""
     return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
 
 
 def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
-    """Encodes the key counts and hashes of the adjacent slots that form page `number` as the body of one record, with a
-    single `pack`.
-
-    Slot by slot, a full flush would block the event loop for 30 ms.
+    """Encodes page `number` with a single `pack`. Slot by slot, a full flush would block the event loop for 30 ms.
 
     Raises: `Corruption` if a slot has a negative count, or a hash without records.
     """
@@ -286,7 +254,5 @@ def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
 
 
 def page_key(page: int) -> bytes:
-    """Returns the key under which one page of the state hash (the key counts and checksum sums of `PAGE_SLOTS` adjacent
-    slots) is stored.
-    """
+    """Returns the record key of a page of the state hash."""
     return TABLE_HASHES + page.to_bytes(2, "big")

@@ -27,10 +27,7 @@ from raftcache.statemachine.tables.pages import PageUpdate, apply_page_updates
 
 
 class WriteSet:
-    """The view of one namespace that a single command reads and writes through.
-
-    It buffers the command's writes, and `commit` applies all of them at one revision.
-    """
+    """One command's view of one namespace. It buffers the writes, and `commit` applies them at one revision."""
 
     def __init__(self, keys: KeyTable, namespace: int) -> None:
         self._keys = keys
@@ -51,15 +48,11 @@ class WriteSet:
         self._value_bytes = 0
         """Bytes of the values that were read, and of those that are to be written."""
         self._fence: tuple[bytes, bytes] | None = None
-        """The key and value of the record that notes the command's fencing token, to be stored at commit, or None if
-        the command has no token.
-        """
+        """The key and value of the fence record that `commit` stores, or None if the command has no fencing token."""
 
     @property
     def revision_after(self) -> Revision:
-        """The shard's revision (its counter of writes) once this command is committed: one more than before if it
-        writes or touches any key.
-        """
+        """The shard's revision after `commit`: one more than before if the command writes or touches any key."""
         return self.revision if self.writes or self.touches else Revision(self.revision - 1)
 
     def get(self, key: bytes) -> KeyEntry | None:
@@ -91,9 +84,7 @@ class WriteSet:
         return self._keys.if_alive(entry)
 
     def key_set_tag(self) -> bytes:
-        """Returns the namespace's key set tag, which changes whenever a key is created or removed. It ignores the
-        buffered writes.
-        """
+        """Returns the namespace's `NamespaceTable.key_set_tag_of`, which ignores the buffered writes."""
         return self._keys.namespaces.key_set_tag_of(self._namespace)
 
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
