@@ -68,12 +68,7 @@ class EntryApplier:
     def apply(
         self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
     ) -> Iterator[None]:
-        """Applies `commands` of the log entry `index`, and appends their results to `results`.
-
-        `position` is the first command's position in the entry.
-
-        It never yields after the last command has ended.
-        """
+        """Applies `commands`, of which the first is at `position`. It never yields after the last one has ended."""
         keys = self._keys
         for command in commands:
             if keys.work_bytes >= self.pause_at:
@@ -123,11 +118,9 @@ class EntryApplier:
         return result
 
     def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
-        """Executes the `commit` of a batch of transactions if none of them has been executed before, and caches the
-        reply of each under its session stamp.
+        """Executes `commit` unless one of its transactions was executed before, and caches the reply of each.
 
-        `index` and `position` locate the command in the log. Each stamp takes a position of its own from there on,
-        because the positions keep the order of the sessions across a restart.
+        Each stamp takes a position of its own, because the positions keep the order of the sessions across a restart.
         """
         alone = len(commit.replies) == 1
         sessions: list[ShardSession] = []
@@ -153,9 +146,7 @@ class EntryApplier:
         return result
 
     def _admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
-        """Returns the session of the write with this `stamp` if the write is new, and otherwise the result to send.
-        `index` and `position` locate the write in the log.
-        """
+        """Returns the session of the write with this `stamp` if the write is new, and otherwise the result to send."""
         if not self._executor.is_open and shard_of_session(stamp.session) > self._shard:
             # The session may be alive in a child of this shard, of which the sender's node has not heard yet.
             return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")
@@ -257,9 +248,7 @@ class EntryApplier:
         results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
 
     def _put_all(self, puts: PutMany | PutRun, slots: list[Slot], lo: int, hi: int) -> Iterator[None]:
-        """Writes the puts at the positions `[lo, hi)` of the batch `puts`, which the caller has checked already.
-
-        `slots` are the slots of the batch's keys.
+        """Writes the puts `[lo, hi)`, which the caller has checked. `slots` are those of all keys in `puts`.
 
         It may yield after any put, because a small put may replace a large value, which has to be read and verified.
         """
@@ -275,7 +264,7 @@ class EntryApplier:
                 yield from self._finish_command(table.pending_work)
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
-        """Applies a `PutRun` (consecutive puts of one session) in bulk if possible, and otherwise one by one.
+        """Applies `run` in bulk if possible, and otherwise one put at a time.
 
         The results are appended only after the last pause, because they may all belong to one request.
         """
@@ -293,11 +282,8 @@ class EntryApplier:
         results.append(PutManyResult(table.revision, count))
 
     def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> ShardSession | None:
-        """Checks whether the puts of `run`, which are consecutive writes of one session, can be applied in bulk with
-        the same effect as one by one.
-
-        If so, it admits their sequence numbers in the session and returns the session. It returns None and changes
-        nothing if any put might be refused or is a retry.
+        """Admits the sequence numbers of `run` and returns its session, so that it can be applied in bulk. It returns
+        None and changes nothing if any put might be refused or is a retry.
         """
         owned = self._keys.owned
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):

@@ -104,9 +104,7 @@ class PutRun:
     stamp: SessionStamp
     """The session stamp of the first put. Each later put has the next sequence number."""
     by_column: bool = False
-    """Whether the log stores these puts as one list of keys and one of values under a single stamp, instead of as
-    separate commands.
-    """
+    """Whether the log stores these puts as one `PutMany` under a single stamp, instead of as separate commands."""
     ttl_ms: int = 0
     namespace: int = 0
     """The namespace of all puts. It and `ttl_ms` can be nonzero only if `by_column` is set."""
@@ -125,10 +123,7 @@ class PutRun:
 
 
 def put_run_of(puts: PutMany, first: SessionStamp) -> PutRun:
-    """Returns the batch `puts` as a `PutRun`, in which each put has its own sequence number in the client's session.
-
-    `first` is the session id and sequence number of the first put, and the others follow consecutively.
-    """
+    """Returns `puts` as a `PutRun` whose first put has the stamp `first`."""
     return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
 
 
@@ -200,9 +195,7 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int) -> None:
 
 
 def _encode_run(parts: list[bytes], run: PutRun) -> None:
-    """Appends each put of `run` to `parts` as a separately encoded command, with its slot and its own session sequence
-    number.
-    """
+    """Appends each put of `run` to `parts` as a separate command."""
     session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
     user = run.stamp.user
     for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):
@@ -297,9 +290,7 @@ def _as_flagged(command: Command, flags: int) -> Command | PutRun:
 
 
 def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
-    """Starts a `PutRun` (adjacent puts of one session, which are applied in bulk) from the decoded put command `first`
-    and the next put, of `key`.
-    """
+    """Returns a `PutRun` of the command `first` and the put that follows it."""
     put, stamp = first.operation, first.stamp
     assert isinstance(put, Put), type(put)
     assert stamp is not None, "a run begins without a stamp"
@@ -323,11 +314,7 @@ def adds_data(data: bytes) -> bool:
 
 
 def shard_time_of(data: bytes) -> int:
-    """Returns the shard time (the clock that the shard's log carries) at which the log entry `data` was proposed, in
-    milliseconds.
-
-    It never raises.
-    """
+    """Returns the shard time at which the log entry `data` was proposed. It never raises."""
     return int.from_bytes(data[1:9])
 
 

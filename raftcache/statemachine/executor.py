@@ -164,7 +164,6 @@ class OperationExecutor:
         return result
 
     def _execute_split(self, operation: SplitOperation, index: Index, position: int) -> Result:
-        """Executes a command of a shard split, which is number `position` in the log entry `index`."""
         phase = self._ownership.phase
         result = operation.execute(self._ownership, self._keys, index, position)
         if self._ownership.phase is not phase:
@@ -225,9 +224,7 @@ class OperationExecutor:
         )
 
     def _wrong_shard(self, slot: Slot) -> Failure:
-        """Returns the `Failure` that tells the client that this shard does not own `slot`, and that nothing was
-        changed.
-        """
+        """Returns the `Failure` for a request to a slot that this shard does not serve."""
         if not self.is_open:
             return self._not_open_failure()
         return Failure(
@@ -251,11 +248,7 @@ _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another s
 
 
 def _misrouted_failure(key: bytes, claimed: Slot) -> Failure:
-    """Returns the `Failure` for a request that was labelled with the slot `claimed`, although its `key` lies in
-    another slot.
-
-    That is a bug of the sender.
-    """
+    """Returns the `Failure` for a request whose `key` is not in the slot `claimed`. That is a bug of the sender."""
     return Failure(
         InvalidRequest.reason,
         f"the key {describe_key(key)} was sent as of slot {claimed}, in which it does not lie: a defect of the sender",

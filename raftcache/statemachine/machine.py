@@ -81,11 +81,7 @@ A smaller state is fully fingerprinted before it serves anything.
 
 
 class StateMachine:
-    """The replicated state machine of one shard.
-
-    It applies committed log entries to the shard's keys, leases and sessions, serves reads, and flushes its state to a
-    `Records` store.
-    """
+    """Applies committed log entries to a shard's keys, leases and sessions, serves reads, and flushes its state."""
 
     def __init__(self, records: Records, limits: LimitsSection) -> None:
         """Loads a shard's state machine from the store `records`, which `create` or a finished flush must have written.
@@ -208,10 +204,7 @@ class StateMachine:
 
     @property
     def clock_ms(self) -> int:
-        """The shard's own clock in milliseconds, by which keys expire, as of the last applied entry.
-
-        It advances only through the log, so all replicas agree on it.
-        """
+        """The shard time as of the last applied entry."""
         return self._keys.clock_ms
 
     @property
@@ -231,10 +224,7 @@ class StateMachine:
 
     @property
     def table(self) -> KeyTable:
-        """The shard's key table, for read-only use such as choosing keys to evict.
-
-        Only applied entries may write to it.
-        """
+        """The shard's key table, for reads such as choosing keys to evict. Only applied entries may write to it."""
         return self._keys
 
     @property
@@ -244,9 +234,7 @@ class StateMachine:
 
     @property
     def key_count(self) -> int:
-        """The number of stored keys in all namespaces, including expired ones that are not removed yet. Unlike
-        `record_count`, it leaves out the pages of collections and the lists of unused pages.
-        """
+        """Like `record_count`, but without the pages of collections and the lists of unused pages."""
         return self.record_count - self.keys_in(PAGES) - self.keys_in(GARBAGE)
 
     def keys_in(self, namespace: int) -> int:
@@ -256,10 +244,7 @@ class StateMachine:
 
     @property
     def state_hash(self) -> int:
-        """The 128-bit hash over all keys, which replicas compare.
-
-        It sums over all used slots, so do not read it for every entry.
-        """
+        """The 128-bit hash of all keys, which replicas compare. It sums over the slots: too slow for every entry."""
         return self._keys.hashes.total()
 
     @property
@@ -347,22 +332,14 @@ class StateMachine:
         return self._applier.mid_command
 
     def resume(self, work_bytes_max: int) -> list[Result]:
-        """Continues to apply the entry in which `apply` has paused, and returns the results of the commands that this
-        call completes.
-
-        It pauses again after `work_bytes_max`.
-
-        Raises: `Corruption` or `UnsupportedVersion`, after which the replica must stop.
-        """
+        """Continues a paused entry. It returns, pauses and raises as `apply` does."""
         assert not self._halted, f"the entry after {self.applied_index} is resumed after it has failed"
         self._halted = True
         self._keys.ahead_ms = 0
         return self._step(work_bytes_max)
 
     def _step(self, work_bytes_max: int) -> list[Result]:
-        """Continues to apply the current log entry until it ends or has read and written about `work_bytes_max` of
-        records, and returns the results of the finished commands.
-        """
+        """Applies the current entry up to its end or next pause, and returns the results of the finished commands."""
         assert self._steps is not None, f"no entry after {self.applied_index} has begun"
         self._applier.pause_at = self._keys.work_bytes + work_bytes_max
         index = Index(self.applied_index + 1)
@@ -382,10 +359,7 @@ class StateMachine:
         return results
 
     def apply_empty(self, index: Index, term: Term) -> None:
-        """Applies a log entry that has no commands, such as a new leader's first entry.
-
-        Only the applied index and term advance.
-        """
+        """Applies a log entry that has no commands, such as a new leader's first entry."""
         self._begin(index, term)
         self._end(index, term)
 
@@ -403,10 +377,8 @@ class StateMachine:
         return self._keys.changed_locks
 
     def subscribe(self, subscriber: ChangeSubscriber) -> None:
-        """Registers `subscriber`, such as a watch, to be called with the log index and the key changes of each entry
-        that is applied from now on.
-
-        An expensive entry may be reported in several calls. `changes.py` states the guarantees.
+        """Calls `subscriber` with the index and the key changes of each entry that is applied from now on. An expensive
+        entry may be reported in several calls. `changes.py` states the guarantees.
         """
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
@@ -441,36 +413,24 @@ class StateMachine:
         self.write_back.begin_flush(self._position(), state)
 
     def flush(self) -> None:
-        """Stores the whole current state as a consistent one, in a single blocking call.
-
-        The caller then commits the store.
-        """
+        """Stores a consistent state in a single blocking call. The caller then commits the store."""
         self.write_back.finish()
         self.begin_flush()
         self.write_back.finish()
 
     def _position(self) -> FlushedPosition:
-        """Returns the applied index and term and the current Raft configuration, which together describe a flush that
-        begins now.
-        """
+        """Returns the position of a flush that begins now."""
         return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
 
     # --- Detection of damage ------------------------------------------------------------------------------------------
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether a hash of every stored key is in memory, so that each lookup miss is checked against a damaged store
-        that hides keys.
-
-        It is false after a load, until `extend_fingerprints` has caught up.
-        """
+        """Whether every key that a damaged store hides is detected. After a load, that takes `extend_fingerprints`."""
         return self._keys.fingerprints.complete
 
     def extend_fingerprints(self) -> None:
-        """Adds the next `FINGERPRINTS_AT_ONCE` stored keys to the fingerprints (16-bit key hashes in memory, which
-        reveal keys that a damaged store hides).
-
-        It takes about 1 ms.
+        """Fingerprints the next `FINGERPRINTS_AT_ONCE` stored keys, in about 1 ms.
 
         Raises: `Corruption` if the store has fewer or more keys than were written.
         """
@@ -496,9 +456,7 @@ class StateMachine:
 
     @property
     def hid_early(self) -> bool:
-        """Whether the last `read` treated a key as expired because of the caller's `now_ms`, although the clock in the
-        applied log has not reached its expiry yet.
-        """
+        """Whether the last `read` hid a key that has expired by its `now_ms`, but not yet by `clock_ms`."""
         return self._keys.hid_early
 
     def read(self, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH) -> Result:
@@ -523,10 +481,7 @@ class StateMachine:
     # --- Entries ---
 
     def _begin(self, index: Index, term: Term) -> None:
-        """Starts to apply the log entry `index`, and asserts that it is the next one.
-
-        Until the step ends the state machine counts as halted, so an exception in between blocks all further use.
-        """
+        """Starts to apply the entry `index`, which must be the next one."""
         assert not self._halted, f"entry {index} after one past {self.applied_index} was half applied"
         assert not self.mid_entry, f"entry {index} in the middle of the entry after {self.applied_index}"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
@@ -536,17 +491,13 @@ class StateMachine:
         self._keys.ahead_ms = 0
 
     def _end(self, index: Index, term: Term) -> None:
-        """Finishes applying a log entry: it advances the applied index and term, and passes the entry's key changes to
-        the subscribers.
-        """
+        """Marks the entry `index` as applied, and ends its last step."""
         self.applied_index = index
         self.applied_term = term
         self._end_step(index)
 
     def _end_step(self, index: Index) -> None:
-        """Marks the state machine as usable again after it has applied the entry `index` or paused within it, and
-        passes the key changes so far to the subscribers.
-        """
+        """Marks the state machine as usable again, and passes the key changes so far to the subscribers."""
         self._halted = False
         changes = self._keys.changes
         if changes is not None and changes.keys:

@@ -40,8 +40,7 @@ _OTHER_NAMESPACE: Final = Failure(
 
 
 def is_compared(stamp: SessionStamp) -> bool:
-    """Returns whether a retried write with this session stamp gets the cached reply only if it is the same kind of
-    operation on the same keys as the first attempt. That holds for the sessions of users.
+    """Returns whether a retry with this stamp is compared with its first attempt, as in the sessions of users.
 
     Anonymous sessions are exempt, because they exist only while access control is off. So are those of the Redis
     server, which numbers its writes itself and may retry a command as another operation.

@@ -27,8 +27,7 @@ or a keys-only scan.
 
 
 def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
-    """Returns one page of the keys in the range of `operation`, limited by the operation's limits and by this node's
-    `limits`.
+    """Returns one page, within the limits of `operation` and of this node.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """

@@ -30,17 +30,12 @@ STEP_BYTES: Final = 512 << 10
 
 
 class LiveStateCheck:
-    """One incremental pass that checks every record of a running replica for corruption.
-
-    Call `step` until `done` is true.
-    """
+    """One pass that checks every record of a running replica for corruption. Call `step` until `done` is true."""
 
     def __init__(self, table: KeyTable) -> None:
         self.done = False
         self.is_complete = False
-        """Whether the pass has reached the last record and checked the counts. If it is `done` without that, it
-        gave up.
-        """
+        """Whether the pass has reached the last record and checked the counts. Otherwise `done` means it gave up."""
         self._table = table
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
         self._cursor = TABLE_DATA
@@ -84,11 +79,7 @@ class LiveStateCheck:
         return count, size
 
     def _check_indexed(self, record_key: bytes, record: bytes) -> None:
-        """Raises `Corruption` if a record with a TTL is missing from the in-memory index of keys by expiry, or listed
-        wrongly.
-
-        It checks nothing while that index is still being built.
-        """
+        """Raises `Corruption` if the expiry index is complete, and lacks this record's TTL or lists it wrongly."""
         index, expiry_ms = self._table.expiries, expiry_of(record)
         if expiry_ms and index.complete:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
@@ -97,10 +88,7 @@ class LiveStateCheck:
                 raise damaged_record_error(record_key, record, "disagrees with the expiry index")
 
     def _check_totals(self) -> None:
-        """Raises `Corruption` if the key counts of the namespaces disagree with the shard's or with the expiry index.
-
-        It runs at the end of a pass.
-        """
+        """Raises `Corruption` if the namespaces' key counts disagree with the shard's or with the expiry index."""
         table = self._table
         if sum([used.keys for used in table.usage.values()]) != table.hashes.record_count():
             raise Corruption("the key counts of the namespaces differ from the live state's")

@@ -14,7 +14,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 @dataclass(slots=True)
 class CopiedRecords:
-    """Stored records that are to be copied to one new shard, in the form of `ImportRecords`."""
+    """Stored records that are to be copied to one child, in the form of `ImportRecords`."""
 
     record_keys: list[bytes]
     records: list[bytes]
@@ -25,11 +25,7 @@ class CopyBatch:
     """One step of a split's copy: some records of the shard, divided between its two children by their slots."""
 
     def __init__(self, table: KeyTable, tracker: CopyTracker, at: Slot, bytes_max: int = 1 << 40) -> None:
-        """Creates an empty batch for copying `table`. `at` is the first slot of the second new shard.
-
-        `add_changed` and `add_next` each stop with the record that reaches `bytes_max`, if not sooner. A record counts
-        as its size plus `RECORD_COST_BYTES`.
-        """
+        """`at` is the first slot of the second child. `bytes_max` caps the argument of that name in both methods."""
         self.parts = (CopiedRecords([], []), CopiedRecords([], []))
         """The records for the first and for the second child."""
         self._table = table
@@ -81,9 +77,7 @@ class CopyBatch:
 
 
 def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]:
-    """Returns the command that opens each child of the closed shard `parent`, by the child's id. `now_ms` is the
-    parent's current shard time, by which keys expire.
-    """
+    """Returns the command that opens each child of the closed `parent`, whose current shard time is `now_ms`."""
     ownership, namespaces = parent.ownership, parent.namespaces
     totals = [namespaces.totals(share.namespace.number) for share in namespaces.allocation.shares]
     ((lo, hi),) = [(Slot(lo), Slot(hi)) for lo, hi in ownership.ranges]

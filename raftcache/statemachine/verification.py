@@ -36,9 +36,7 @@ PROBLEMS_SHOWN = 3
 
 @dataclass(slots=True)
 class VerificationReport:
-    """The outcome of verifying a stored state: the problems found, and the actual index, counts and hash (0 if
-    unreadable).
-    """
+    """The problems found in a stored state, and its actual index, counts and hash (0 if unreadable)."""
 
     problems: list[str] = field(default_factory=list)
     """One message for each problem, at most `PROBLEMS_MAX`. An empty list means that the state is intact."""
@@ -69,11 +67,7 @@ def require_intact(records: Records) -> None:
 
 
 def verify(records: Records) -> VerificationReport:
-    """Checks every record of a flushed state against its checksum and the stored counts and hashes, and returns a
-    report.
-
-    Damaged content is reported and never raised.
-    """
+    """Checks every record of a flushed state. Damaged content is reported and never raised."""
     found = VerificationReport()
     actual = StateHash()
     usage: dict[int, NamespaceUsage] = {}
@@ -106,9 +100,7 @@ def verify(records: Records) -> VerificationReport:
 def _compare(
     records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int
 ) -> None:
-    """Compares the stored metadata with the hashes, the usage of each namespace and the highest revision that the scan
-    found, and adds each mismatch to `found`.
-    """
+    """Compares the stored metadata with what the scan has computed, and adds each mismatch to `found`."""
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
     if not state.complete:

@@ -30,9 +30,7 @@ STORE_SESSIONS = 16
 
 @dataclass(slots=True, frozen=True)
 class FlushedPosition:
-    """The log index, term and Raft configuration as of which the state machine last wrote its complete state to the
-    store.
-    """
+    """The log index, term and Raft configuration of a flushed state."""
 
     index: Index
     term: Term
@@ -63,18 +61,14 @@ class WriteBack:
 
     @property
     def removed_together(self) -> int:
-        """The most keys that were deleted from one range of a few dozen adjacent keys since the write buffer last began
-        to be stored.
-
-        It tells an emptied range, whose tombstones slow scans down, from scattered deletions.
+        """The most keys deleted from one block of fingerprints since the memtable was last frozen. It tells an emptied
+        range, whose tombstones slow scans down, from scattered deletions.
         """
         return self._keys.fingerprints.removed_together
 
     @property
     def storing(self) -> bool:
-        """Whether buffered writes are being moved to the store, after `begin_storing` or `begin_flush`, so that
-        `store_some` has work to do.
-        """
+        """Whether `store_some` has work to do, after `begin_storing` or `begin_flush`."""
         return bool(self._records.frozen) or self._flushing is not None
 
     def begin_storing(self) -> None:
@@ -94,11 +88,7 @@ class WriteBack:
         self._flushing = position, state
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
-        """Writes the next few of the records that `begin_storing` or `begin_flush` has scheduled from memory to the
-        store, for about 0.5 ms.
-
-        The caller commits them. Returns the bytes of write buffer that this freed.
-        """
+        """Stores frozen records for about 0.5 ms, and returns the memtable bytes freed. The caller commits them."""
         records = self._records
         if records.frozen:
             return records.write_back(records_max, bytes_max)
