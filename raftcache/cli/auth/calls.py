@@ -15,9 +15,7 @@ from raftcache.cli.toolkit.output import JSON, Document, as_document, note, writ
 
 @contextmanager
 def _connect(target: Target, *, writes: bool) -> Iterator[AdminClient]:
-    """Yields an admin client of `target`, and turns its errors into exit codes. `writes` says whether the block may
-    change something.
-    """
+    """Yields an admin client whose errors become exit codes. `writes` says whether the block may change anything."""
     with translate_errors(writes=writes), AdminClient(target) as admin:
         yield admin
 
@@ -29,9 +27,7 @@ def fetch(target: Target, request: AdminRequest[Response]) -> Response:
 
 
 def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
-    """Sends a request to list users, roles or tokens, page after page, and returns the entries of all pages. `field`
-    names the repeated field of the response that holds them. Raises: `CliError`.
-    """
+    """Returns the entries of the repeated field `field` from all pages of a list request. Raises: `CliError`."""
     entries: list[Any] = []
     with _connect(target, writes=False) as admin:
         while True:

@@ -36,10 +36,7 @@ def _repeated(*names: str, **settings: Any) -> Callable[[Callable[..., None]], C
 
 
 def rights_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Adds the options that say what a role may do to a CLI command: which keys it may read or write, which pub/sub
-    channels it may use, and whether it may run scripts or administer the cluster. The command gets them together as its
-    parameter `rights`.
-    """
+    """Adds the options that name rights to a command, which gets them together as its parameter `rights`."""
 
     @click.option("--read", is_flag=True, help="Read, scan and watch keys.")
     @click.option("--write", is_flag=True, help="Set and delete keys. It does not include reading.")
@@ -94,9 +91,7 @@ def _add_key_grants(
 
 
 def rights_rows(rights: auth_pb2.Rights) -> list[tuple[str, str, str]]:
-    """Returns rights as table rows of what is allowed, where, and on which prefix. Grants that differ only in their
-    access share a row.
-    """
+    """Returns rights as rows of access, scope and prefix. Grants that differ only in their access share a row."""
     allowed: dict[tuple[str, str], list[str]] = {}
     for grant in rights.keys:
         allowed.setdefault((f"namespace {grant.namespace}", _prefix_cell(grant.prefix)), []).append(grant.access)

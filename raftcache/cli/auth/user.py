@@ -125,9 +125,7 @@ def password(
 
 
 def _send_password(target: Target, request: Any, source: PasswordSource, output: str) -> None:
-    """Sends an admin request whose field `password` the caller has set, and prints the outcome in the format `output`.
-    It also prints the password if `source` says that it was generated.
-    """
+    """Sends a request that may set a password. Prints the outcome, and the password if it was generated."""
     change = send_change(target, request).change
     secret = request.password.decode() if source.generate else ""
     print_change(change, output, secret=secret, more={"password": secret or None})
