@@ -49,9 +49,7 @@ def _location_and_name_arguments(function: Decorated) -> Decorated:
 
 
 def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
-    """Returns a decorator that adds `--rate` to a command: the limit of a backup or restore in uncompressed bytes per
-    second. With None as the default, the limit follows the size of the cluster.
-    """
+    """Returns the option `--rate`, in uncompressed bytes per second. A default of None follows the cluster's size."""
     about = "Uncompressed bytes per second, such as 20MiB; 0: no limit."
     about += "" if default else "  [default: 6MiB for each node]"
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
@@ -383,9 +381,7 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
 
 
 def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Document:
-    """Returns a backup's summary for JSON output: its name, state, start time, cluster, shards, namespaces, sizes
-    and numbers of users. `access_control` is "on" or "off", or None while the backup is unfinished.
-    """
+    """Returns a backup's summary as a JSON document. `access_control` is None while the backup is unfinished."""
     auth = manifest.auth
     switch = "on" if auth is not None and auth.enabled else "off"
     return {
@@ -408,7 +404,6 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
 
 
 def _state_name(complete: bool) -> str:
-    """Returns the word for a backup's state: "complete" or "unfinished"."""
     return "complete" if complete else "unfinished"
 
 

@@ -93,8 +93,9 @@ def restore_namespace(
 
 
 def _begin_attempt(admin: AdminClient, saved: Namespace, into: str) -> str:
-    """Creates a namespace without limits that is pinned or sharded like `saved`, and returns its name, which is derived
-    from the final name `into`. Raises: `CliError` if a namespace has the final name already.
+    """Creates a temporary namespace of the same kind as `saved`, without limits, and returns its name.
+
+    Raises: `CliError` if the namespace `into` exists.
     """
     existing = [each.name for each in admin.namespaces("")]
     if into in existing:
@@ -140,10 +141,7 @@ def _ttl_of(saved: RestorableKey) -> float | datetime:
 
 
 def _raise_failure(key: bytes, error: RaftCacheError) -> NoReturn:
-    """Ends an attempt to restore a namespace because the write of `key` has failed.
-
-    Raises: `error` itself if it is one of `OUTAGE_ERRORS`, so that the restore starts again; otherwise `CliError`.
-    """
+    """Ends an attempt after a failed write. Raises: `error` if it is one of `OUTAGE_ERRORS`, else `CliError`."""
     if isinstance(error, OUTAGE_ERRORS):
         raise error
     refusal = to_cli_error(error)

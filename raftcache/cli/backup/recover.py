@@ -90,16 +90,12 @@ def recover(
 
 
 def _switch_name(auth: "AuthTable | None") -> str:
-    """Returns whether access control is "on" or "off" according to the recovered `auth`, or "unknown" if
-    that is None.
-    """
+    """Returns whether access control is "on", "off" or "unknown"."""
     return "unknown" if auth is None else "on" if auth.enabled else "off"
 
 
 def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTable":
-    """Returns the users, roles and tokens for the backup of a recovered cluster. `without_users` asks for none, with
-    access control on. Raises: `CliError` if it is unknown whether access control was on.
-    """
+    """Returns the auth table for the backup. Raises: `CliError` if it is unknown whether access control was on."""
     from raftcache.auth.table import AuthTable
 
     if without_users:
@@ -115,9 +111,7 @@ def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTa
 
 
 def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
-    """Returns the report of `raftcache debug recover` as text: how far each surviving data directory reaches in each shard,
-    and what can be rescued of the shard and what may be missing.
-    """
+    """Returns the report of how far each directory reaches in each shard, what is rescued and what may be missing."""
     held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
@@ -171,9 +165,7 @@ def _shortened(items: list[str]) -> list[str]:
 
 
 def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
-    """Returns the namespace's name and the user's key for a `key` as a state stores it, or None if it is no
-    user's key.
-    """
+    """Returns the namespace's name and the client's key for a stored key, or None for an internal record."""
     from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
     from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, TABLE_DATA, namespace_of
 

@@ -48,12 +48,11 @@ RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "
 """The current name of each cluster setting that a backup of release 0.3.0 holds under another one."""
 
 BlockCallback = Callable[[BackupManifest, BackupShardHeader, Columns], None]
-"""A function that receives a block of a backup's records, with the backup's manifest and the header of the block's shard."""
+"""Receives each block of a backup's records, with the manifest and the shard's header. Several threads call it."""
 
 
 def verify_backup(archive: BackupArchive, on_block: BlockCallback | None = None) -> BackupManifest:
-    """Reads a whole backup, checks its slots, checksums and hashes, and returns its manifest. Several threads pass each block
-    of records to `on_block`.
+    """Reads a whole backup, checks its slots, checksums and hashes, and returns its manifest.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
@@ -69,8 +68,7 @@ def verify_files(
     *,
     bytes_per_second: int = 0,
 ) -> None:
-    """Reads the files of a backup that `manifest` names, and checks their checksums and hashes. Several threads pass each
-    block of records to `on_block`. `bytes_per_second` limits the rate; 0 means no limit.
+    """Checks the checksums and hashes of the files that `manifest` names. A rate of 0 means no limit.
 
     Raises: `Corruption`, `ArchiveError`.
     """
@@ -209,11 +207,9 @@ def _explain_refusals() -> Iterator[None]:
 def restore_requests(
     manifest: BackupManifest, head: BackupShardHeader, columns: Columns
 ) -> Iterator[admin_pb2.RestoreKeysRequest]:
-    """Yields the `RestoreKeys` requests that write one block of a backup's records (`columns`: their keys and their
-    contents) into the new cluster, grouped by namespace. `head` describes the shard that saved the block.
+    """Yields the requests that restore one block of a backup, grouped by namespace.
 
-    A record that would make a request larger than `BLOCK_BYTES` gets a request of its own, because a page of a
-    collection may be as large as a node accepts.
+    A record larger than `BLOCK_BYTES` gets a request of its own, because a page may be as large as a node accepts.
     """
     names = {namespace.number: namespace.name for namespace in manifest.namespaces}
     groups: dict[int, list[admin_pb2.SavedKey]] = {}
@@ -234,14 +230,9 @@ def restore_requests(
 def _records_to_restore(
     names: dict[int, str], head: BackupShardHeader, columns: Columns
 ) -> Iterator[tuple[int, admin_pb2.SavedKey]]:
-    """Yields the records to restore from one block of a backup (`columns`: their keys and their contents), each as
-    `(namespace number in the backup, record)`. `names` maps those numbers to the namespaces' names, and `head`
-    describes the shard that saved the block.
+    """Yields the records to restore from one block, each with the number that its namespace has in the backup.
 
-    It yields the keys of the namespaces in `names`, and the internal records of fencing tokens and of collections'
-    pages. It skips other namespaces, leased keys, and slots that the shard did not own. For a skipped collection in a
-    slot that the shard owned, it yields a record that marks its pages for deletion. Expired keys are yielded too: the
-    new cluster drops them by its own clocks.
+    Expired keys are included: the new cluster drops them by its own clocks.
     """
     for record_key, record in zip(*columns, strict=True):
         number, entry = namespace_of(record_key), decode_record(record_key, record)
@@ -274,9 +265,9 @@ def _split_requests(keys: list[admin_pb2.SavedKey]) -> Iterator[list[admin_pb2.S
 
 
 def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
-    """Makes sure that every namespace of the backup exists and has no limits, so that nothing is evicted during the
-    restore. An existing namespace that is not pinned or sharded as in the backup, or is pinned to another slot, is
-    dropped and created again. It is empty, since no earlier run has written to it.
+    """Makes sure that every namespace of the backup exists and has no limits.
+
+    One of the wrong kind or slot is dropped and created again. It is empty, since no earlier run has written to it.
     """
     listed = admin.call_with_retries(admin_pb2.ListNamespacesRequest())
     slots = {each.name: each.pinned_slot if each.HasField("pinned_slot") else None for each in listed.namespaces}
@@ -314,8 +305,6 @@ def saved_limits(namespace: Namespace) -> admin_pb2.NamespaceSettings:
 
 
 def change_namespace(admin: AdminClient, name: str, settings: admin_pb2.NamespaceSettings) -> None:
-    """Applies `settings` to the namespace `name` in the cluster that is being restored, retrying while no node
-    responds.
-    """
+    """Applies `settings` to the namespace `name`, retrying while no node responds."""
     request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
     admin.call_with_retries(request)

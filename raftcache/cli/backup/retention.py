@@ -32,9 +32,7 @@ class BackupSeries:
         return BackupArchive(self.location, f"{self.prefix}{started:%Y%m%dT%H%M%SZ}")
 
     def backups_of(self, cluster: int) -> list[tuple[BackupArchive, BackupManifest]]:
-        """Returns the complete and the unfinished backups of the cluster with this id, the newest first. A backup whose
-        manifest is unreadable is reported on standard error, and left out.
-        """
+        """Returns all backups of a cluster, newest first. One with an unreadable manifest is reported and left out."""
         found = []
         for archive in BackupArchive.all_in(self.location):
             if re.fullmatch(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z", archive.name):
@@ -46,9 +44,7 @@ class BackupSeries:
         return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
 
     def surplus(self, verified: BackupManifest, *, keep: int) -> list[tuple[BackupArchive, BackupManifest]]:
-        """Returns the backups that are older than the one with the manifest `verified`, except for the newest complete
-        ones. `keep` is the number of backups that stay, including the verified one.
-        """
+        """Returns the backups older than `verified` that can go if `keep` complete ones stay, including that one."""
         kept, found = 1, []
         for archive, manifest in self.backups_of(verified.cluster):
             if manifest.started_ms >= verified.started_ms:
@@ -60,9 +56,7 @@ class BackupSeries:
         return found
 
     def delete_old(self, verified: BackupManifest, *, keep: int) -> bool:
-        """Deletes the `surplus` backups, and returns whether all of them are gone. A backup that the store refuses to
-        delete is reported and skipped.
-        """
+        """Tries to delete each of the `surplus` backups, and returns whether all of them are gone."""
         deleted = [try_delete(archive) for archive, _ in self.surplus(verified, keep=keep)]
         return all(deleted)
 

@@ -174,8 +174,7 @@ def _read_auth_table(admin: AdminClient) -> AuthTable:
 def _choose_sources(
     cluster: admin_pb2.GetClusterResponse, manifest: BackupManifest, failed: set[tuple[int, int]]
 ) -> dict[int, list[admin_pb2.Shard]]:
-    """Chooses the replica from which to back up each shard whose slots are not saved yet, and returns the shards grouped by
-    node id.
+    """Chooses a source replica for each shard that is not saved yet, and returns the shards grouped by node id.
 
     It prefers the node from which the shard is partly saved, then followers, then the node with the fewest shards.
     `failed` holds the (shard, node) pairs to avoid. Raises: `CliError` if a shard has no replica left.
@@ -245,9 +244,7 @@ class _SaveAttempt:
 
     @contextmanager
     def _skipping_split_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> Iterator[None]:
-        """Suppresses the error in the `with` block that says that the shard `of.shard` was split. In that case it
-        remembers the shard for the next attempt at the backup, and lets the node delete the copy made for the backup.
-        """
+        """Suppresses `ShardWasSplit`: records the split for the next attempt, and releases the backup copy."""
         try:
             yield
         except ShardWasSplit:
@@ -255,9 +252,7 @@ class _SaveAttempt:
             _release_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf, copy_rate: int) -> None:
-        """Backs up one shard: waits until the node has made a point-in-time copy of it, streams that into the archive,
-        and lets the node delete it. It continues a partly saved shard if the copy is still the same.
-        """
+        """Streams a shard's backup copy into the archive. A partly saved shard continues if the copy is the same."""
         while not (made := _request_copy(admin, of, copy_rate)).copy:
             self._progress.pause(COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
@@ -269,9 +264,7 @@ class _SaveAttempt:
         _release_copy(admin, of)
 
     def _read_blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[BackupBlock]:
-        """Yields the blocks of records in a node's point-in-time copy of a shard, and counts each toward the backup's
-        progress bar and rate limit.
-        """
+        """Yields the blocks of a backup copy, and counts each toward the progress and the rate limit."""
         for block in blocks_of(self._read_chunks(admin, request)):
             if block.plain_bytes and not block.records:
                 # The shard's header. The total of the progress bar has counted only keys so far.
@@ -280,9 +273,7 @@ class _SaveAttempt:
             yield block
 
     def _read_chunks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[bytes]:
-        """Yields the bytes of a node's point-in-time copy of a shard, in the chunks that the node sends. It never ends
-        by itself: the caller stops at the end of the data. Raises: `Corruption` if a checksum is wrong.
-        """
+        """Yields the bytes of a backup copy until the caller stops. Raises: `Corruption` if a checksum is wrong."""
         while True:
             response = admin.call_with_retries(request)
             data = response.data
@@ -295,9 +286,7 @@ class _SaveAttempt:
 
 
 def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf, bytes_per_second: int) -> admin_pb2.CopyShardResponse:
-    """Asks a node to make a point-in-time copy of a shard for a backup. The call may be repeated; its response has the
-    copy's id once the copy is ready.
-    """
+    """Asks a node for a backup copy of a shard. The call may be repeated, and returns the copy's id once it is ready."""
     request = admin_pb2.CopyShardRequest(of=of, bytes_per_second=bytes_per_second)
     return admin.call_with_retries(request)
 

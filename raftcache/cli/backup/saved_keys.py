@@ -98,7 +98,6 @@ class _FileBackedDict:
         return iter(self._positions)
 
     def put(self, key: bytes, record: bytes) -> None:
-        """Appends `record` to the file, and remembers its position under `key`."""
         self._positions[key] = self._file.seek(0, os.SEEK_END), self._file.write(record)
 
     def get(self, key: bytes) -> bytes:

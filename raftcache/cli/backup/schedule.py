@@ -48,9 +48,7 @@ class BackupSchedule:
     """Whether `keep` also applies if the scheduler finds more than `keep + 1` backups at its start."""
 
     def period_of(self, time_ms: int) -> range:
-        """Returns the milliseconds since 1970 from the last time at which a backup was due, at or before `time_ms`, to
-        the next such time.
-        """
+        """Returns the period between two due times that contains `time_ms`, in milliseconds since 1970."""
         due_ms = time_ms - (time_ms - self.offset_ms) % self.interval_ms
         return range(due_ms, due_ms + self.interval_ms)
 
@@ -84,10 +82,8 @@ class BackupScheduler:
                 time.sleep(min((period.stop - now_ms) / 1000, CLOCK_CHECK_SECONDS))
 
     def back_up(self) -> tuple[BackupArchive, BackupManifest]:
-        """Makes sure that a verified backup has begun since one was last due, and returns it. It reports that backup to
-        the cluster, and deletes the old ones. A new backup that is damaged is deleted, so the next call starts anew.
-
-        Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
+        """Makes sure that the current period has a verified backup, and returns it. A new backup that is damaged is
+        deleted, so the next call starts anew. Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
         """
         rate = self._schedule.bytes_per_second
         report_interval(self._target, self._schedule.interval_ms)
