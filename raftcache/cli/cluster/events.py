@@ -44,9 +44,7 @@ def _parse_since(text: str) -> int:
 
 
 def _parse_event_name(text: str) -> str:
-    """Returns `text` if it names a kind of event that the cluster records. Raises: `BadParameter`, which suggests
-    similar names.
-    """
+    """Returns `text` if it names a journaled event. Raises: `BadParameter`."""
     if text not in JOURNALED_EVENTS:
         near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
         hint = f"did you mean {' or '.join(near)}?" if near else "see `raftcache help metrics-and-events`"
@@ -99,9 +97,7 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
 def _follow(
     target: Target, request: admin_pb2.ListEventsRequest, shown: list[admin_pb2.ClusterEvent], output: str
 ) -> None:
-    """Polls for events and prints the new ones until it is interrupted. `shown` holds those that are already
-    printed.
-    """
+    """Prints new events until it is interrupted. `shown` holds those that are already printed."""
     # What --limit has left out stays out.
     first = (shown[0].time_ms, shown[0].id) if len(shown) == request.limit else (0, "")
     seen = {(event.time_ms, event.id) for event in shown}
@@ -129,9 +125,7 @@ def _list_events(target: Target, request: admin_pb2.ListEventsRequest) -> admin_
 
 
 def _print_events(found: list[admin_pb2.ClusterEvent], silent: list[str], output: str) -> None:
-    """Prints cluster events, one on each line or as one JSON document. Only the JSON lists `silent`, the nodes that did
-    not respond.
-    """
+    """Prints events. Only the JSON output lists `silent`, the nodes that did not respond."""
     if output == JSON:
         write_json("events", {"events": [event_document(event) for event in found], "silent_nodes": silent})
     else:
@@ -140,9 +134,7 @@ def _print_events(found: list[admin_pb2.ClusterEvent], silent: list[str], output
 
 
 def event_text(event: admin_pb2.ClusterEvent, *, fit: bool = False) -> str:
-    """Formats an event as one styled line: time, level, node, name and fields, with the reason last. With `fit`, what
-    is too long for the terminal continues on indented lines.
-    """
+    """Formats an event as one styled line. With `fit`, a line that is too long for the terminal is wrapped."""
     details = [f"{event.count} times"] if event.count > 1 else []
     if event.shards:
         more = ",..." if len(event.shards) > SHARDS_SHOWN_MAX else ""

@@ -41,9 +41,7 @@ def _format_groups(groups: Iterable[list[admin_pb2.Finding]]) -> Iterator[str]:
 
 
 def _format_group(alike: list[admin_pb2.Finding]) -> str:
-    """Formats problems or notices of `raftcache status` that differ only in their shard as one entry, with the earliest
-    start time and the advice.
-    """
+    """Formats findings that differ only in their shard as one entry, with the earliest start time."""
     first, *more = alike
     lines = [wrap(first.text + (f" (and {plural(len(more), 'more shard')})" if more else ""), prefix="  ")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):

@@ -132,9 +132,7 @@ def init(
 def _with_first_admin(
     target: Target, request: admin_pb2.InitRequest, name: str | None, password_source: PasswordSource
 ) -> Target:
-    """Writes the first administrator `name` and its password, read from `password_source`, into `request`, and returns
-    `target` with these credentials. Without a name it returns `target` itself.
-    """
+    """Adds the first admin to `request`, and returns `target` with its credentials, or as it is without a `name`."""
     if name is None:
         if password_source.is_given:
             raise click.UsageError("a new password needs --admin NAME")
@@ -155,9 +153,7 @@ def _signs_in(target: Target) -> bool:
 
 
 def _create_or_find(target: Target, request: admin_pb2.InitRequest) -> tuple[int, admin_pb2.GetClusterResponse | None]:
-    """Creates the cluster, or finishes creating it, and returns its id and None. If it exists already, returns its id
-    and its status.
-    """
+    """Creates the cluster, or finishes creating it. Returns its id, and its status only if it existed already."""
     with AdminClient(target) as admin:
         existing = admin.retry_during_startup(lambda: _existing_cluster(admin, list(request.peer_addresses)))
         if existing is None:
@@ -192,9 +188,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
 
 
 def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
-    """Sends `Init` and returns the new cluster's id. It retries if the outcome is unknown; the node then continues with
-    the same plan.
-    """
+    """Sends `Init` and returns the cluster's id. A retry after an unknown outcome continues with the same plan."""
     attempts = 1
     while True:
         try:
@@ -243,9 +237,7 @@ def _await_leaders(admin: AdminClient) -> admin_pb2.GetClusterResponse | None:
 
 
 def _warn_of_few_hosts(cluster: admin_pb2.GetClusterResponse) -> None:
-    """Prints a warning if several nodes run on fewer than three hosts, because the cluster then tolerates no
-    failure. Otherwise it prints one if there are too few hosts or zones for a replica count that the operator chose.
-    """
+    """Warns if there are too few hosts to tolerate a failure, or too few hosts or zones for the replica count."""
     hosts = len({node.host or node.node for node in cluster.nodes})
     if hosts < min(3, len(cluster.nodes)):
         note(

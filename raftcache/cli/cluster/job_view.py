@@ -20,8 +20,9 @@ BAR_WIDTH = 20
 
 
 def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:
-    """Returns the job (a long cluster operation, such as a replica move) whose number or idempotency key is `name`,
-    with each shard's progress if `steps` is set. Raises: `CliError` if the cluster knows none.
+    """Returns a job by its number or idempotency key, with each shard's progress if `steps` is set.
+
+    Raises: `CliError` if there is none.
     """
     found = admin.job(name, steps=steps)
     if not found.HasField("job"):
@@ -31,7 +32,7 @@ def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2
 
 
 def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
-    """Returns a table with one line for each job (a long cluster operation, such as a replica move)."""
+    """Returns a table with one line for each job."""
     rows = [
         (
             job.id,
@@ -48,15 +49,13 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
 
 
 def jobs_summary(jobs: Iterable[admin_pb2.Job]) -> str:
-    """Returns the table of jobs (long cluster operations) in `raftcache status`, or "" if there are none."""
+    """Returns the table of jobs in `raftcache status`, or "" if there are none."""
     rows = [(job.id, job.state, f"{job.done}/{job.total}", job.what, _note_cell(job)) for job in jobs]
     return table(("JOB", "STATE", "DONE", "WHAT", "NOTE"), rows, right=("JOB", "DONE"), fit=True)
 
 
 def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
-    """Returns the details of one job (a long cluster operation, such as a drain) as text, followed by `steps`, the
-    lines on its shards' progress.
-    """
+    """Returns the details of a job, followed by `steps`, the lines on its shards' progress."""
     facts = {
         "state": f"{job.state}, {job.done} of {job.total} done",
         "waits for" if _is_blocked(job) else "note": job.note,
@@ -70,7 +69,7 @@ def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
 
 
 def job_document(job: admin_pb2.Job) -> Document:
-    """Returns a job (a long cluster operation, such as a replica move) as a JSON document."""
+    """Returns a job as a JSON document."""
     return as_document(
         job,
         nullable=("user", "reason", "key", "note"),
@@ -93,9 +92,7 @@ def _note_cell(job: admin_pb2.Job) -> str:
 
 
 def _format_time(wall_ms: int) -> str | None:
-    """Formats milliseconds since 1970 in RFC 3339 and UTC, in whole seconds. Returns None for 0, which means that the
-    time is not set.
-    """
+    """Formats milliseconds since 1970 in RFC 3339 and UTC, in whole seconds. Returns None for 0, which means unset."""
     return f"{datetime.fromtimestamp(wall_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if wall_ms else None
 
 
@@ -103,8 +100,7 @@ def _format_time(wall_ms: int) -> str | None:
 
 
 def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_pb2.Job:
-    """Waits until a job has ended, and returns it. Progress goes to standard error: as a bar on a terminal, otherwise
-    as a line for each change.
+    """Shows a job's progress until it has ended, and returns the job.
 
     Raises: `CliError` on a timeout, or if the job ends in a state other than `wanted`.
     """

@@ -24,9 +24,7 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change
 
 @dataclass(frozen=True, slots=True)
 class JobOptions:
-    """The options of a command that submits a job: the cluster, the output format, `--dry-run`, `--wait`, the
-    idempotency key and `--reason`.
-    """
+    """The options of a command that submits a job. `key` is the idempotency key, from `--job-id`."""
 
     target: Target
     output: str
@@ -37,7 +35,7 @@ class JobOptions:
 
     @property
     def should_wait(self) -> bool:
-        """Whether the command must wait for its jobs to end: `--wait` was given, and `--dry-run` was not."""
+        """Whether the command must wait for its jobs to end."""
         return self.wait and not self.dry_run
 
     def show_outcome(self, schema: str, document: Document, description: str, job_ids: list[int]) -> None:

@@ -42,9 +42,7 @@ def namespace() -> None:
 
 
 def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
-    """Wraps the parser of a positive limit so that it also accepts `none`. That becomes 0, which the admin service
-    takes as "no limit".
-    """
+    """Wraps the parser of a positive limit so that it also accepts `none`. That becomes 0, which means no limit."""
 
     def limit(text: str) -> int:
         if text == NONE:
@@ -222,7 +220,6 @@ def _change(request: AdminRequest[Response], target: Target) -> Response:
 
 
 def _print_change(name: str, description: str, output: str) -> None:
-    """Prints the `description` of a change of the namespace `name`, plain or as JSON."""
     show(output, "namespace-change", {"name": name, "description": description}, description)
 
 
@@ -233,9 +230,7 @@ def fetch_namespace(name: str, target: Target) -> admin_pb2.Namespace:
 
 
 def _fetch_documents(name: str, target: Target) -> list[dict[str, Any]]:
-    """Returns the JSON documents of the namespace `name`, or of all namespaces if `name` is empty. It warns of shards
-    whose statistics are missing.
-    """
+    """Returns the JSON documents of the namespace `name`, or of all if it is empty. Warns of missing statistics."""
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = admin.namespaces(name)
     if silent := sorted({shard for each in found for shard in each.silent_shards}):
@@ -246,9 +241,7 @@ def _fetch_documents(name: str, target: Target) -> list[dict[str, Any]]:
 
 
 def _namespace_document(found: admin_pb2.Namespace) -> dict[str, Any]:
-    """Returns a namespace's kind, limits, eviction policy, default TTL and statistics, and its usage on each shard, as
-    a JSON document. The statistics are None if the user may not see them.
-    """
+    """Returns a namespace as a JSON document. Its statistics are None if the user may not see them."""
     settings = as_document(
         found.settings,
         counts=True,
@@ -272,9 +265,7 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
 
 
 def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
-    """Returns the table cells for the keys and the bytes of a namespace or shard, each as "USED of LIMIT" if it has a
-    limit.
-    """
+    """Returns the cells for the keys and bytes of a namespace or shard, as "USED of LIMIT" where there is a limit."""
 
     def cell(used: int | None, limit: int | None, as_text: Callable[[int], str]) -> str:
         return (HIDDEN if used is None else as_text(used)) + ("" if limit is None else f" of {as_text(limit)}")

@@ -98,9 +98,7 @@ def promote(shard: int, node: str, yes: bool, options: JobOptions) -> None:
 
 
 def _submit_replica_job(action: str, shard: int, node: str, to: str | None, options: JobOptions, *, yes: bool) -> None:
-    """Submits the job `action` (add, remove, move or promote) for the replica of `shard` on `node`, and reports it.
-    `to` is the target of a move.
-    """
+    """Submits the job `action` for the replica of `shard` on `node`, and reports it. `to` is the target of a move."""
     call = replace(options.target, timeout=min(options.target.timeout, CALL_SECONDS))
     with translate_errors(writes=False), AdminClient(call) as admin:
         cluster = admin.cluster()

@@ -70,9 +70,7 @@ def _print_status(cluster: admin_pb2.GetClusterResponse, output: str, show: Call
 
 
 def _hint_at_other_nodes(cluster: admin_pb2.GetClusterResponse, target: Target) -> None:
-    """If a shard seems to have lost its majority, prints a hint to ask the unreachable nodes that are not among the
-    endpoints.
-    """
+    """Suggests asking the unreachable nodes directly, if a shard seems to have lost its majority."""
     unasked = [
         node.client_address for node in cluster.nodes if not node.alive and node.client_address not in target.endpoints
     ]

@@ -90,7 +90,7 @@ def _abbreviate(name: str) -> str:
 
 
 def without_closed_shards(cluster: Cluster) -> Cluster:
-    """Returns a copy of a cluster's status that neither lists nor counts the shards that a split has replaced."""
+    """Returns a copy of a cluster's status that neither lists nor counts closed shards."""
     copy = Cluster()
     copy.CopyFrom(cluster)
     del copy.shards[:]
@@ -105,9 +105,7 @@ def without_closed_shards(cluster: Cluster) -> Cluster:
 
 
 def _slots_text(shard: admin_pb2.Shard) -> str:
-    """Returns the slots of a shard as in `0-8191`, `catalog` for shard 0, `filling` while a split fills it, or `closed`
-    after a split has replaced it.
-    """
+    """Returns the slots of a shard, as in `0-8191`, or why it has none: `catalog`, `filling` or `closed`."""
     ranges = ",".join(f"{pair.lo}-{pair.hi - 1}" for pair in shard.ranges)
     return ranges or ("closed" if shard.closed else "filling" if shard.shard else "catalog")
 
@@ -116,9 +114,7 @@ def _slots_text(shard: admin_pb2.Shard) -> str:
 
 
 def status_text(cluster: Cluster) -> str:
-    """Returns the styled output of `raftcache status`: the verdict, the problems, and then totals, nodes, jobs and
-    shards.
-    """
+    """Returns the styled output of `raftcache status`."""
     parts = [verdict_text(cluster), *findings_text(cluster), _totals_text(cluster), _nodes_summary(cluster)]
     return "\n\n".join(filter(None, [*parts, jobs_summary(cluster.jobs), _shards_summary(cluster)]))
 
@@ -160,9 +156,7 @@ def _nodes_summary(cluster: Cluster) -> str:
 
 
 def _shards_summary(cluster: Cluster) -> str:
-    """Returns the table of shards in `raftcache status`, and their changes in progress. Of many shards it shows only
-    those that need attention most.
-    """
+    """Returns the table of shards in `raftcache status`. Of many shards it shows those that need attention most."""
     shown, names = list(cluster.shards), short_names(cluster)
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = sorted(filter(needs_attention, shown), key=lambda shard: (bool(shard.leader), shard.failure_tolerance))
@@ -180,9 +174,7 @@ def _shards_summary(cluster: Cluster) -> str:
 def _shards_table(
     shards: Sequence[admin_pb2.Shard], names: dict[int, str], headings: Sequence[str], *, wide: bool = False
 ) -> str:
-    """Returns a table of `shards` with the columns `headings`, and below it their changes in progress. `names` has the
-    name of each node by its id. The table fits the output unless it is `wide`.
-    """
+    """Returns a table of `shards`, and below it their changes in progress. `names` maps node ids to names."""
     records = [
         {
             "SHARD": shard.shard,
