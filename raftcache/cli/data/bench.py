@@ -49,9 +49,7 @@ by default.
 
 @dataclass(frozen=True, slots=True)
 class BenchWorkload:
-    """The parameters of one benchmark run: concurrency, duration, value size, number of keys, share of reads and key
-    prefix.
-    """
+    """The parameters of one benchmark run. `size` is the size of a value in bytes."""
 
     clients: int
     seconds: float
@@ -61,7 +59,6 @@ class BenchWorkload:
     prefix: bytes
 
     def key(self, number: int) -> bytes:
-        """Returns the benchmark's key with this number: the run's prefix, followed by the number."""
         return self.prefix + b"%d" % number
 
 
@@ -250,9 +247,7 @@ def _operations_per_second(latencies: LatencyHistogram, measured: BenchResult) -
 
 
 def _latency_document(latencies: LatencyHistogram, measured: BenchResult) -> Document:
-    """Returns the count, throughput, latency percentiles and maximum of a set of benchmark operations as a JSON
-    document.
-    """
+    """Returns the count, throughput and latencies of a set of operations as a JSON document."""
     return {
         "operations": str(latencies.count),
         "operations_per_second": _operations_per_second(latencies, measured),
@@ -264,7 +259,6 @@ def _latency_document(latencies: LatencyHistogram, measured: BenchResult) -> Doc
 
 
 def _to_milliseconds(latency_ns: int) -> float:
-    """Converts nanoseconds to milliseconds, rounded to three decimals."""
     return round(latency_ns / 1e6, 3)
 
 

@@ -71,9 +71,7 @@ def consistency_option(function: Decorated) -> Decorated:
 
 
 def parse_guard(value: str) -> Guard:
-    """Parses `LOCK:TOKEN`, a lock's name and a fencing token, into a guard: the condition that fences off a write from
-    an earlier holder of that lock. Raises: `BadParameter`.
-    """
+    """Parses `LOCK:TOKEN`, a lock's name and a fencing token. Raises: `BadParameter`."""
     name, _, token = value.rpartition(":")
     if not name:
         raise click.BadParameter(f"{value!r} is not LOCK:TOKEN")
@@ -81,9 +79,7 @@ def parse_guard(value: str) -> Guard:
 
 
 def condition_options(function: Decorated) -> Decorated:
-    """Adds `--if-absent`, `--if-exists`, `--if-version`, `--if-revision` and `--guard` to a command, which gets them as
-    the dict `conditions`.
-    """
+    """Adds the options that make a write conditional, as the dict `conditions`."""
 
     @functools.wraps(function)
     def run(
@@ -126,9 +122,7 @@ def printable_value(entry: Entry) -> str:
 
 
 def entry_document(entry: Entry | None) -> Document | None:
-    """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None. A
-    collection has its type in place of a value.
-    """
+    """Returns an entry as a JSON document. A collection has its type in place of a value."""
     if entry is None:
         return None
     return {
@@ -207,9 +201,7 @@ def get(
 
 
 def _print_entry_json(key: bytes, entry: Entry | None, consistency: Consistency) -> None:
-    """Prints the result of reading `key` as JSON: whether it was found, its entry and, for a stale read, how old that
-    may be.
-    """
+    """Prints the result of reading `key` as JSON. For a stale read it says how old the entry may be."""
     document: Document = {"found": entry is not None, **(entry_document(entry) or {"key": bytes_document(key)})}
     if entry is not None and consistency == "stale":
         document["age_seconds"] = entry.age if math.isfinite(entry.age) else None
@@ -328,9 +320,7 @@ def take_value(left: list[str], file: Path | None) -> bytes:
 
 
 def _condition_failed(schema: str, key: bytes, current: Entry | None, output: str) -> CliError:
-    """Returns the error (exit code 6) for a write whose condition did not hold. With JSON output it first prints the
-    key's `current` entry.
-    """
+    """Returns the error (exit code 6) for a failed condition. With JSON output it first prints the `current` entry."""
     if output == JSON:
         write_json(schema, {"key": bytes_document(key), "succeeded": False, "current": entry_document(current)})
     if current is None:

@@ -42,9 +42,7 @@ class LatencyHistogram:
 
 
 def _bucket_of(latency_ns: int) -> int:
-    """Returns the number of the bucket for a latency. It consists of the exponent and the leading bits, so larger
-    latencies get larger numbers.
-    """
+    """Returns the bucket of a latency. Its number is the exponent and the leading bits, so buckets sort by latency."""
     assert latency_ns >= 0, latency_ns
     shift = max(0, latency_ns.bit_length() - SUB_BUCKET_BITS - 1)
     return (shift << (SUB_BUCKET_BITS + 1)) | (latency_ns >> shift)

@@ -119,9 +119,7 @@ def revoke(number: int, target: Target, output: str) -> None:
 
 
 def _print_result(name: str, number: int, output: str, text: str = "ok") -> None:
-    """Prints the outcome of a command on the lease with the id `number`: `text`, or a JSON document of the schema
-    `name` with that id.
-    """
+    """Prints `text`, or a JSON document of the schema `name` with the lease's id."""
     show(output, name, {"lease": str(number)}, text)
 
 

@@ -119,14 +119,11 @@ def _print_holder(name: str, holder: Holder | None, output: str) -> None:
 
 
 def _describe_holder(holder: Holder) -> str:
-    """Returns one line on a lock's holder: its value, fencing token and lease, and how many clients wait."""
     return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
 
 
 def _without_credentials(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns a copy of `environ` without the variables that sign in to raftcache, and without the user and secret in
-    the URL of RAFTCACHE_ENDPOINTS.
-    """
+    """Returns a copy of `environ` without raftcache's credentials, including those in RAFTCACHE_ENDPOINTS."""
     kept = {name: value for name, value in environ.items() if name not in (*SECRET_VARIABLES, "RAFTCACHE_USER")}
     if "RAFTCACHE_ENDPOINTS" in kept:
         kept["RAFTCACHE_ENDPOINTS"] = re.sub(r"(?s)^.*@", "raftcache://", kept["RAFTCACHE_ENDPOINTS"])
@@ -134,9 +131,7 @@ def _without_credentials(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, held: Lock[Event], ttl: float) -> int:
-    """Runs `command` with the environment `environ` while the lock is held, and returns its exit status. It forwards
-    signals to the program, and kills it if the lock is lost.
-    """
+    """Runs `command`, forwards signals to it, and kills it if the lock is lost. Returns its exit status."""
     told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
     apart = not os.isatty(0)
@@ -172,9 +167,7 @@ def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, h
 
 @contextmanager
 def _signal_handlers(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
-    """Installs `handler` for the signals `numbers` while the block runs. Signals that are ignored, as under nohup, stay
-    ignored.
-    """
+    """Installs `handler` for these signals while the block runs. Ignored signals, as under nohup, stay ignored."""
     before = {
         number: signal.signal(number, handler) for number in numbers if signal.getsignal(number) != signal.SIG_IGN
     }

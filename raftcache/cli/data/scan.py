@@ -89,9 +89,7 @@ def scan(
 
 
 def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
-    """Returns the prefix that was given as the argument or with `--prefix`, or None. Raises: `UsageError` if there are
-    several.
-    """
+    """Returns the prefix from the argument or from `--prefix`, if any. Raises: `UsageError` if there are several."""
     if len(words) > 1 or (words and prefix is not None):
         raise click.UsageError("give one prefix, as PREFIX or with --prefix")
     return text_bytes(words[0]) if words else prefix
@@ -108,14 +106,11 @@ def _print_random_key(target: Target, output: str) -> None:
 
 
 def _print_count(count: int, output: str) -> None:
-    """Prints the number of keys that a scan has counted, plain or as JSON."""
     show(output, "count", {"count": str(count)}, str(count))
 
 
 def _print_entries(entries: Iterable[Entry], limit: int, keys_only: bool, output: str) -> int:
-    """Prints up to `limit` entries (all if it is 0) as they arrive, because they may not fit into memory. It also says
-    whether there are more. Returns how many it has printed.
-    """
+    """Prints up to `limit` entries (0: all) as they arrive, since they may not fit in memory. Returns their number."""
     shown, more = 0, False
     if output == JSON:
         click.echo('{"schema": "raftcache.scan/v1", "entries": [', nl=False)

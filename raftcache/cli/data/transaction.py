@@ -119,9 +119,7 @@ Operations = list["Operation[Any]"]
 
 
 def parse(data: bytes) -> tuple[list[Condition], Operations, Operations]:
-    """Parses a transaction in JSON into its conditions, `then` operations and `otherwise` operations. Raises:
-    `UsageError` with the position of the mistake.
-    """
+    """Parses a transaction into its conditions and its `then` and `otherwise` operations. Raises: `UsageError`."""
     try:
         document = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -135,9 +133,7 @@ def parse(data: bytes) -> tuple[list[Condition], Operations, Operations]:
 
 
 def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) -> list[Any]:
-    """Parses each item of the JSON list `fields[name]` with `read`, which also gets the item's position for error
-    messages.
-    """
+    """Parses each item of the list `fields[name]` with `read`, which also gets the item's position."""
     items = fields.get(name, [])
     if not isinstance(items, list):
         _reject(name, "is not a list")
@@ -145,9 +141,7 @@ def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) ->
 
 
 def _parse_condition(item: Any, where: str) -> Condition:
-    """Parses one JSON condition of a transaction: a comparison of a key's existence, value, version or revision.
-    Raises: `UsageError` that names the position `where`.
-    """
+    """Parses one condition, such as `{"key": ..., "exists": true}`. Raises: `UsageError`."""
     targets = ("exists", "value", "version", "revision", "create_revision")
     fields = _check_fields(item, where, required=("key",), optional=(*targets, "compare"))
     given = [name for name in targets if name in fields]
@@ -171,9 +165,7 @@ def _parse_condition(item: Any, where: str) -> Condition:
 
 
 def _parse_operation(item: Any, where: str) -> Operation[Any]:
-    """Parses one JSON operation of a transaction, such as `{"put": {...}}`. Raises: `UsageError` that names the
-    position `where`.
-    """
+    """Parses one operation, such as `{"put": {...}}`. Raises: `UsageError`."""
     if not isinstance(item, dict) or len(item) != 1:
         _reject(where, 'is not one operation; write {"put": {"key": ..., "value": ...}}')
     ((name, body),) = item.items()
@@ -201,9 +193,7 @@ def _parse_operation(item: Any, where: str) -> Operation[Any]:
 
 
 def _check_fields(item: Any, where: str, *, required: tuple[str, ...], optional: tuple[str, ...] = ()) -> Document:
-    """Returns `item` if it is a JSON object with all `required` fields and no unknown ones. Raises: `UsageError` that
-    names the position `where`.
-    """
+    """Returns `item` if it is an object with all `required` fields and no unknown ones. Raises: `UsageError`."""
     if not isinstance(item, dict):
         _reject(where, "is not an object")
     known = (*required, *optional)
@@ -223,9 +213,7 @@ def _suggestion(name: str, known: tuple[str, ...]) -> str:
 
 
 def _parse_key(value: Any, where: str) -> bytes:
-    """Returns the bytes of a key in a JSON transaction. Raises: `UsageError` that names the position `where`, if the
-    key is malformed or empty.
-    """
+    """Parses a key. Raises: `UsageError` if it is malformed or empty."""
     key = _parse_bytes(value, where)
     if not key:
         _reject(where, "is empty; keys have at least one byte")
@@ -233,9 +221,7 @@ def _parse_key(value: Any, where: str) -> bytes:
 
 
 def _parse_bytes(value: Any, where: str) -> bytes:
-    """Returns the bytes of a key or value in a JSON transaction: a string, `{"text": ...}` or `{"b64": ...}`. Raises:
-    `UsageError` that names the position `where`.
-    """
+    """Parses a key or value in any of its three forms. Raises: `UsageError`."""
     if isinstance(value, dict) and len(value) == 1:
         ((form, text),) = value.items()
         if form == "b64" and isinstance(text, str):
@@ -254,18 +240,14 @@ def _parse_bytes(value: Any, where: str) -> bytes:
 
 
 def _parse_flag(value: Any, where: str) -> bool:
-    """Returns `value` if it is a JSON boolean. Raises: `UsageError` that names its position `where` in the
-    transaction.
-    """
+    """Returns `value` if it is a boolean. Raises: `UsageError`."""
     if not isinstance(value, bool):
         _reject(where, "is not true or false")
     return value
 
 
 def _parse_ttl(value: Any, where: str) -> object:
-    """Parses a TTL in a JSON transaction into seconds, or into the time of expiry. Raises: `UsageError` that names the
-    position `where`.
-    """
+    """Parses a TTL into seconds, or into the time of expiry. Raises: `UsageError`."""
     try:
         return parse_ttl(str(value))
     except click.BadParameter as error:
@@ -273,9 +255,7 @@ def _parse_ttl(value: Any, where: str) -> object:
 
 
 def _parse_number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_MAX) -> int:
-    """Returns a JSON integer, or a string of digits, as a number from `lo` to `hi`. Raises: `UsageError` that names its
-    position `where` in the transaction.
-    """
+    """Parses an integer, or a string of digits, in the range from `lo` to `hi`. Raises: `UsageError`."""
     if isinstance(value, str) and value.removeprefix("-").isascii() and value.removeprefix("-").isdigit():
         # Python refuses to read thousands of digits, which are out of range anyway.
         value = int(value) if len(value) <= INT_DIGITS_MAX else hi + 1
@@ -295,9 +275,7 @@ def _reject(where: str, what: str) -> NoReturn:
 
 
 def result_document(result: TxnResult, operations: Operations) -> Document:
-    """Returns a transaction's result as a JSON document: whether its conditions held, and the result of each of
-    `operations`, the branch that ran.
-    """
+    """Returns a transaction's result as a JSON document. `operations` is the branch that ran."""
     results = [
         _operation_document(operation, value) for operation, value in zip(operations, result.results, strict=True)
     ]

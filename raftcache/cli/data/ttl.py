@@ -64,9 +64,7 @@ def ttl(
 
 
 def _touch(key: bytes, new: float | datetime, target: Target, output: str, *, sliding: bool) -> None:
-    """Gives `key` the TTL `new` (infinity removes it), and prints the result. Raises: `CliError` if the key does not
-    exist.
-    """
+    """Gives `key` the TTL `new` (infinity removes it), and prints the result. Raises: `CliError` for a missing key."""
     with translate_errors(writes=True), open_client(target) as client:
         found = client.touch(key, new, sliding=sliding)
     show(output, "touch", {"key": bytes_document(key), "found": found}, "ok" if found else None)
