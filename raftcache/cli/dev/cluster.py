@@ -56,9 +56,7 @@ free when it restarts.
 
 
 def ports_from(base: int, nodes: int) -> list[tuple[int, int, int]]:
-    """Returns the client, peer and admin port of each node, counting up from `base`. Raises: `CliError` if they exceed
-    65535.
-    """
+    """Returns the client, peer and admin port of each node, from `base` up. Raises: `CliError` if one exceeds 65535."""
     ports = [(first, first + 1, first + 2) for first in range(base, base + nodes * PORTS_PER_NODE, PORTS_PER_NODE)]
     if ports[-1][2] > 65_535:
         raise CliError(f"--base-port {base} is too high for {nodes} nodes", code=ExitCode.USAGE)
@@ -96,9 +94,7 @@ def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
 
 
 def add_redis_ports(nodes: list[DevNode], *, random: bool) -> None:
-    """Assigns a Redis port and a Redis Cluster port to each node that has none: the two after its admin port, or random
-    ones.
-    """
+    """Gives each node that lacks them a Redis and a Redis Cluster port: the two after its admin port, or random ones."""
     if random:
         ports = random_ports(len(nodes), [port for node in nodes for port in _ports_of(node).values()])
     else:
@@ -130,9 +126,7 @@ def _is_free(port: int) -> bool:
 
 
 def spawn(cluster: DevCluster, node: DevNode) -> None:
-    """Starts a node's process on its existing data, and records it in the state file. It does not wait for the node to
-    listen.
-    """
+    """Starts a node's process on its existing data, without waiting for it to listen."""
     directory = cluster.node_directory(node)
     directory.mkdir(parents=True, exist_ok=True)
     ready_file = _ready_file(cluster, node)
@@ -167,9 +161,7 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
 
 
 def _environment() -> dict[str, str]:
-    """Returns this process's environment without the variables that would set a node's name, addresses or
-    certificates.
-    """
+    """Returns this process's environment without the variables of the `RESERVED_SECTIONS`."""
     own = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}__" for section in RESERVED_SECTIONS)
     return {name: value for name, value in os.environ.items() if not name.startswith(own)}
 
@@ -206,9 +198,7 @@ def _ready_file(cluster: DevCluster, node: DevNode) -> Path:
 
 
 def _start_failure(cluster: DevCluster, node: DevNode, what: str) -> CliError:
-    """Returns the error for a development node that did not start. `what` says what happened, and the hint shows the
-    end of its log.
-    """
+    """Returns the error for a node that did not start, with the end of its log as the hint."""
     return CliError(f"{node.name} {what}; the last lines of its log:", hint="\n".join(log_tail(cluster.log(node))))
 
 
@@ -235,9 +225,7 @@ def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 
 
 def _first_node(cluster: DevCluster, seconds: float) -> Target:
-    """Returns the `Target` with which this command administers the cluster's first node, whether access control is on
-    or not, with a timeout of `seconds`.
-    """
+    """Returns the first node as a `Target`, with its admin token and a timeout of `seconds`."""
     node = cluster.nodes[0]
     token = cluster.node_directory(node) / "data" / ADMIN_TOKEN
     credentials = Credentials(token=token.read_bytes() if token.exists() else b"")
@@ -288,9 +276,7 @@ def _init_cluster(cluster: DevCluster, *, auth: bool, replicas: int | None) -> N
 
 
 def wait_leaders(cluster: DevCluster) -> int:
-    """Waits until every shard has a leader and every node responds, and returns the cluster's id. Raises:
-    `CliError`.
-    """
+    """Waits until all shards have a leader and all nodes respond. Returns the cluster's id. Raises: `CliError`."""
     missing = "no node responds"
     identity = 0
 
@@ -324,9 +310,7 @@ def wait_leaders(cluster: DevCluster) -> int:
 
 
 def stop(cluster: DevCluster) -> None:
-    """Stops all nodes and removes the cluster's state file. Nodes whose data is kept shut down cleanly; the others are
-    killed.
-    """
+    """Stops all nodes and removes the state file. The nodes shut down cleanly only if their data is kept."""
     processes = [node.process for node in cluster.nodes if node.process is not None]
     if not cluster.ephemeral:
         for process in processes:
@@ -366,9 +350,7 @@ def stop_node(cluster: DevCluster, node: DevNode) -> None:
 
 
 def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
-    """Returns the JSON document that tells scripts that the cluster is ready, with its endpoints and pids. `identity`
-    is the cluster's id.
-    """
+    """Returns the JSON document that tells scripts that the cluster is ready. `identity` is the cluster's id."""
     return {
         "event": "ready",
         "tag": cluster.tag,
@@ -395,7 +377,5 @@ def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
 
 
 def write_ready_file(path: Path, document: dict[str, object]) -> None:
-    """Atomically writes `document`, the JSON with a development cluster's endpoints and pids, to `path`, for scripts
-    that wait for that file.
-    """
+    """Atomically writes the `ready_document` to `path`, for scripts that wait for that file."""
     dev_state.write_file(path, json.dumps({"schema": "raftcache.dev-ready/v1", **document}))

@@ -165,9 +165,7 @@ def _replica_count(text: str | None) -> int | None:
 
 
 def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None, output: str) -> None:
-    """Starts a development cluster and announces it. Unless `detach` is set, it then waits for a signal and stops the
-    cluster.
-    """
+    """Starts and announces a cluster. Without `detach`, it then waits for a signal and stops the cluster."""
     from raftcache.cli.dev import cluster as dev_cluster
 
     _check_settings(options.settings)
@@ -195,9 +193,7 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
 
 
 def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: Path | None, output: str) -> None:
-    """Reports that the cluster is ready: in the ready file, as a line of JSON for scripts, and as a banner for
-    people.
-    """
+    """Reports that the cluster is ready: in the ready file, as a line of JSON, and as a banner."""
     from raftcache.cli.dev import cluster as dev_cluster
 
     document = dev_cluster.ready_document(cluster, identity)
@@ -215,9 +211,7 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 
 def _open_signal_pipe() -> int:
-    """Installs handlers for the stop signals, and returns a file descriptor that becomes readable when one arrives.
-    From then on a signal interrupts nothing.
-    """
+    """Returns a descriptor that becomes readable at a stop signal. From then on those signals interrupt nothing."""
     reader, writer = os.pipe()
 
     def tell(number: int, frame: FrameType | None) -> None:
@@ -229,9 +223,7 @@ def _open_signal_pipe() -> int:
 
 
 def _check_settings(settings: list[str]) -> None:
-    """Validates the `--set` assignments before any node starts. Raises: `ConfigError`; `UsageError` for a setting that
-    `raftcache dev` chooses itself.
-    """
+    """Validates `--set` before any node starts. Raises: `ConfigError`; `UsageError` for a reserved setting."""
     from raftcache.cli.dev.cluster import RESERVED_SECTIONS
 
     flags = dict(parse_assignment(text) for text in settings)
@@ -284,9 +276,7 @@ def _new_cluster(options: DevOptions) -> DevCluster:
 
 
 def _clear_stale(tag: str) -> None:
-    """Removes the state file of an earlier cluster with this tag whose processes are gone. Raises: `CliError` if it is
-    still running.
-    """
+    """Forgets an earlier cluster with this tag. Raises: `CliError` if it is still running."""
     found = dev_state.load(tag)
     if found is None:
         return
@@ -306,9 +296,7 @@ def _clear_stale(tag: str) -> None:
 
 
 def _reuse_cluster(saved: DevCluster, options: DevOptions) -> DevCluster:
-    """Returns the cluster that was saved in a data directory, ready to be started again. Raises: `CliError` if the
-    options contradict it, or it is already running.
-    """
+    """Prepares a saved cluster for a new start. Raises: `CliError` if it is running, or the options contradict it."""
     first_port = int(saved.nodes[0].client.rpartition(":")[2])
     for option, asked, made in (
         ("--nodes", options.nodes, len(saved.nodes)),
@@ -396,9 +384,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
 
 
 def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
-    """Returns the help lines that suggest killing a node. The cluster is available after the user has run all of
-    them.
-    """
+    """Returns the banner lines that suggest killing a node. Running all of them leaves the cluster available."""
     kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
     if nodes > 2:
         return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]
@@ -409,9 +395,7 @@ def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
 
 
 def _supervise(cluster: DevCluster, ending: int) -> None:
-    """Reports nodes that die, until a signal makes the file descriptor `ending` readable; then it stops the cluster. It
-    returns early if another command has stopped the cluster.
-    """
+    """Reports nodes that die until the descriptor `ending` is readable, and then stops the cluster if it still runs."""
     from raftcache.cli.dev import cluster as dev_cluster
 
     told: set[object] = set()
@@ -448,9 +432,7 @@ def _note_if_possible(text: str) -> None:
 
 
 def _choose_tag(ctx: click.Context, tag: str | None) -> str:
-    """Returns the tag of the development cluster that a subcommand acts on: the given one, the only one, or the
-    default. Raises: `UsageError` if that is ambiguous.
-    """
+    """Returns the given tag, else the only one, else the default. Raises: `UsageError` if that is ambiguous."""
     wanted = dev_state.check_tag(tag) if tag else ctx.obj
     if wanted is not None:
         return str(wanted)
@@ -518,9 +500,7 @@ def _pid_text(node: DevNode) -> str:
 
 
 def _cluster_document(cluster: DevCluster) -> dict[str, object]:
-    """Returns a development cluster's tag, data directory and nodes, with their states, pids and addresses, as a JSON
-    document.
-    """
+    """Returns a development cluster as a JSON document."""
     return {
         "tag": cluster.tag,
         "data_dir": str(cluster.directory),
@@ -579,9 +559,7 @@ _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=
 def _for_each_node(
     ctx: click.Context, tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str
 ) -> None:
-    """Calls `act` for each named node while holding the cluster's lock, and prints what it returns. With JSON output it
-    prints the cluster's new state instead.
-    """
+    """Calls `act` for each named node under the cluster's lock. Prints its results, or the new state as JSON."""
     chosen = _choose_tag(ctx, tag)
     with locked(chosen):
         cluster = _load_cluster(chosen)

@@ -20,9 +20,7 @@ LOCK_POLL_SECONDS = 0.05
 
 @contextlib.contextmanager
 def locked(tag: str) -> Iterator[None]:
-    """Holds the exclusive lock of the development cluster `tag` while the block runs. Raises: `CliError` if another
-    command holds it for too long.
-    """
+    """Holds the lock of the cluster `tag` while the block runs. Raises: `CliError` after waiting `LOCK_SECONDS`."""
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     clock = SystemClock()

@@ -14,16 +14,12 @@ from raftcache.cli.toolkit.output import printable
 
 FOLLOW_SECONDS = 0.2
 TAIL_BYTES_PER_LINE = 2_000
-"""A generous estimate of a log line's length. It decides how much of the end of a log is read to find its last
-lines.
-"""
+"""A generous estimate of a log line's length, which decides how much is read to find a log's last lines."""
 _HEADER_FIELDS = ("ts", "level", "event", "node", "node_id", "schema")
 
 
 def show(cluster: DevCluster, nodes: list[DevNode], *, lines: int, follow: bool, as_json: bool) -> None:
-    """Prints the last `lines` log lines of each node, oldest first. With `follow` it then prints new lines until it is
-    interrupted.
-    """
+    """Prints the last `lines` lines of each node's log, and with `follow` all new ones until it is interrupted."""
     with contextlib.ExitStack() as stack:
         tails = [stack.enter_context(contextlib.closing(LogTail(node.name, cluster.log(node)))) for node in nodes]
         found = [line for tail in tails for line in tail.read_last(lines)]
@@ -76,9 +72,7 @@ class LogTail:
         return [self._with_timestamp(line) for line in whole if line]
 
     def _with_timestamp(self, line: bytes) -> tuple[str, str, str]:
-        """Returns (timestamp, node name, text) for a line. A line that is not JSON gets the timestamp of the previous
-        one.
-        """
+        """Returns (timestamp, node name, text). A line that is not JSON gets the timestamp of the previous one."""
         text = printable(line)
         try:
             self._timestamp = str(json.loads(text)["ts"])
