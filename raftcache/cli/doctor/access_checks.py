@@ -13,17 +13,11 @@ from raftcache.cli.toolkit.output import format_timestamp, plural
 from raftcache.errors import RaftCacheError
 
 EXPIRES_SOON_MS = 14 * 86_400_000
-"""`raftcache doctor` warns of a token in the last tenth of its lifetime, but at most this many milliseconds before it
-expires.
-"""
+"""A token gets a warning in the last tenth of its lifetime, but at most this long before it expires."""
 
 
 def check_access_control(admin: AdminClient, now_ms: int) -> list[CheckResult]:
-    """Runs the checks of access control for `raftcache doctor`, and returns their warnings, or one "ok" result.
-
-    It warns if access control is off although users exist, no administrator can sign in, a peer port lacks TLS, or a
-    token that the caller may list expires soon. `now_ms` is the time in milliseconds since 1970.
-    """
+    """Fetches the state of access control and the tokens, and returns their `access_results`."""
     try:
         status = admin.query(auth_pb2.GetAuthStatusRequest())
     except (CliError, RaftCacheError) as error:
@@ -34,9 +28,7 @@ def check_access_control(admin: AdminClient, now_ms: int) -> list[CheckResult]:
 
 
 def _tokens(admin: AdminClient) -> Iterator[auth_pb2.Token]:
-    """Yields the API tokens that the caller may list: all for an administrator, and otherwise its own. It stops early
-    if the cluster does not respond.
-    """
+    """Yields the tokens that the caller may list. It stops early if the cluster does not respond."""
     request = auth_pb2.ListTokensRequest()
     while True:
         try:
@@ -52,9 +44,7 @@ def _tokens(admin: AdminClient) -> Iterator[auth_pb2.Token]:
 def access_results(
     status: auth_pb2.GetAuthStatusResponse, tokens: list[auth_pb2.Token], now_ms: int
 ) -> list[CheckResult]:
-    """Returns the warnings of `raftcache doctor` about the cluster's access control and about those of the API `tokens`
-    that expire soon, or one "ok" result if there are none. `now_ms` is the time in milliseconds since 1970.
-    """
+    """Returns the warnings about access control and expiring tokens, or one "ok" result. `now_ms` is Unix time."""
     found = []
     if not status.enabled and status.users:
         text = f"access control is off, although there {'is a user' if status.users == 1 else 'are users'}"

@@ -37,24 +37,18 @@ NAMES_SHOWN_MAX = 5
 
 @dataclass(slots=True)
 class ExaminedNode:
-    """A node that has responded to `raftcache doctor`, with the facts that it reported: its version, settings, disk,
-    memory and limits.
-    """
+    """A node that has responded, with the facts that it reported."""
 
     name: str
     facts: NodeFacts
     node: str = ""
     offset_ms: tuple[int, int] = (0, 0)
-    """The lower and upper bound of how far the node's clock is ahead of this machine's. They differ by the round-trip
-    time.
-    """
+    """Lower and upper bounds on how far the node's clock is ahead of this machine's, one round trip apart."""
 
 
 @dataclass(slots=True)
 class CheckResult:
-    """One line of the doctor's report: the check's name, its verdict (ok, warning or failure), details, advice, and the
-    nodes concerned.
-    """
+    """One line of the doctor's report. `verdict` is `OK`, `WARNING` or `FAILURE`."""
 
     check: str
     verdict: str
@@ -64,9 +58,7 @@ class CheckResult:
 
 
 def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[CheckResult]:
-    """Runs all checks of `raftcache doctor` on what `nodes` have reported about their disks, limits, software,
-    settings, clocks and connections. Returns the results together with `found`, those that came up while the nodes were
-    asked.
+    """Runs all checks on `nodes`, and returns the results together with the earlier ones in `found`.
 
     A check without a complaint gets one "ok" result. Equal results of several nodes are merged.
     """
@@ -131,9 +123,7 @@ def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
 
 
 def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields a warning or failure of `raftcache doctor` if a node has little free disk space, an unsuitable file system
-    or slow fsyncs.
-    """
+    """Checks a node's free disk space, file system and fsync latency."""
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
     if free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
@@ -152,7 +142,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields a warning or failure of `raftcache doctor` if a node is short of file descriptors or memory."""
+    """Checks whether a node is short of file descriptors or memory."""
     connections, advice = facts.settings["limits.connections_max"], "raise LimitNOFILE, or `ulimit -Hn`"
     if facts.files_open > facts.files_max * 0.9:
         yield CheckResult("limits", FAILURE, f"{facts.files_open:,} of {facts.files_max:,} files are open", advice)
@@ -167,9 +157,7 @@ def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields a warning or failure of `raftcache doctor` if a node has expiring certificates or unsafe settings, cannot
-    confine Lua, or runs as plain Python instead of the faster compiled build.
-    """
+    """Checks for expiring certificates, unsafe settings, unconfined Lua and the interpreted build."""
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
@@ -194,9 +182,7 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def describe_differences(values: list[tuple[str, object]]) -> str:
-    """Takes (node name, value) pairs and returns text such as "1 on n1; 2 on n2, n3". Returns an empty string if all
-    values are equal.
-    """
+    """Formats (node name, value) pairs as in "1 on n1; 2 on n2, n3". Returns "" if all values are equal."""
     names: dict[object, list[str]] = {}
     for name, value in values:
         names.setdefault(value, []).append(name)
@@ -211,9 +197,7 @@ def _check_uniform_settings(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
 
 
 def _check_clocks(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
-    """Yields a warning for each node whose clock differs from the median by more than the limit, after allowing for
-    round-trip times.
-    """
+    """Yields a warning for each node whose clock is too far from the median, after allowing for round-trip times."""
     if not nodes:
         return
     median_lo, median_hi = (statistics.median_low(node.offset_ms[end] for node in nodes) for end in (0, 1))

@@ -43,9 +43,7 @@ DIALS_MAX = 32
 
 
 def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
-    """Examines every node of a running cluster and returns the doctor's results. A node that does not respond gives a
-    failed result, not an exception.
-    """
+    """Runs all checks on a running cluster. A node that does not respond gives a failed result, not an exception."""
     nodes, silent = _examine_all(admin, cluster)
     if {node.node for node in nodes} & {other for node in nodes for other in node.facts.unreachable}:
         time.sleep(SETTLE_SECONDS)
@@ -58,9 +56,7 @@ def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
 
 
 def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNode], list[CheckResult]]:
-    """Asks each node for its version, settings, disk, memory and limits, for `raftcache doctor`. Returns the nodes that
-    responded, and a failed check for each of the others.
-    """
+    """Returns the facts of the nodes that respond, and a failed check for each of the others."""
     nodes, silent = [], []
     for node in sorted(cluster.nodes, key=lambda each: each.name):
         name, asked_ms = node_name(cluster, node.node), SystemClock().wall_ms()
@@ -75,9 +71,7 @@ def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNod
 
 
 def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = False) -> admin_pb2.ExamineNodeResponse:
-    """Returns what `node` reports about its version, settings, disk, memory and limits, and its metrics if `metrics` is
-    set. If the node cannot be asked, the response's `error` says why.
-    """
+    """Returns a node's facts, and on request its metrics. If it cannot be asked, the response's `error` says why."""
     if not node.alive:
         return admin_pb2.ExamineNodeResponse(error="no response")
     try:
@@ -88,9 +82,7 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
 
 
 def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
-    """Yields the results of `raftcache doctor` that follow from the cluster's status: problems, fault tolerance, notices
-    and unfinished upgrades.
-    """
+    """Checks the cluster's status for problems, low fault tolerance, notices and an unfinished upgrade."""
     if cluster.problems:
         first, *more = cluster.problems
         # A verification is a normal part of every start, and ends by itself.
@@ -144,9 +136,7 @@ def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:
 
 
 def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[CheckResult]:
-    """Returns the doctor's results for this machine: whether a node would start and run well with the settings file
-    `path` and the `--set` assignments.
-    """
+    """Checks whether a node would start and run well on this machine, with this settings file and `--set` values."""
     # Only a machine that runs nodes has the server's libraries.
     from raftcache.server.offline.start_checks import check_auth_settings
     from raftcache.server.system.memory import MemoryMonitor

@@ -33,15 +33,12 @@ BundleFiles = Iterator[tuple[str, str]]
 
 
 def default_path() -> Path:
-    """Returns a name for a support bundle (a ZIP file of diagnostics) in the working directory, with the current time
-    in it.
-    """
+    """Returns a name for a bundle in the working directory, with the current time in it."""
     return Path(f"raftcache-support-{re.sub('[-:]', '', format_timestamp(SystemClock().wall_ms())[:19])}Z.zip")
 
 
 def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
-    """Writes a support bundle to the new file `path`. Returns the parts that could not be fetched, each with the
-    reason.
+    """Writes a bundle to the new file `path`. Returns the parts that could not be fetched, each with the reason.
 
     Raises: `OSError`, also if the file exists; `CliError` if no node responds.
     """
@@ -60,9 +57,7 @@ def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
 
 
 def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, str]:
-    """Writes the files of all parts of a support bundle, such as the status or one node's metrics, and a manifest into
-    `archive`. Returns the parts that could not be fetched, each with the reason.
-    """
+    """Writes all parts and the manifest. Returns the parts that could not be fetched, each with the reason."""
     missing = {}
     for part, files in parts.items():
         try:
@@ -76,35 +71,27 @@ def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, s
 
 
 def _status_files(admin: AdminClient, cluster: Cluster) -> BundleFiles:
-    """Yields the name and content of the support bundle's files with the cluster's status and the report of `raftcache
-    doctor`.
-    """
+    """Yields the files with the cluster's status and the doctor's report."""
     yield "status.txt", click.unstyle(status_text(cluster))
     yield "status.json", json.dumps(status_document(cluster), indent=1)
     yield "doctor.txt", click.unstyle(report_text(check_cluster(admin, cluster)))
 
 
 def _event_files(admin: AdminClient) -> BundleFiles:
-    """Yields the name and content of the support bundle's files with the cluster's recorded events, as text and as
-    JSON.
-    """
+    """Yields the files with the cluster's events."""
     found = admin.query(admin_pb2.ListEventsRequest(limit=LIMIT_MAX))
     yield "events.txt", click.unstyle("\n".join(map(event_text, found.events)))
     yield "events.json", json.dumps([event_document(event) for event in found.events], indent=1)
 
 
 def _job_files(admin: AdminClient) -> BundleFiles:
-    """Yields the name and content of the support bundle's file with the cluster's ended jobs, such as replica moves.
-    Open jobs are part of the status.
-    """
+    """Yields the file with the ended jobs. Open jobs are part of the status."""
     found = admin.query(admin_pb2.ListJobsRequest(ended=True))
     yield "jobs-history.json", json.dumps([job_document(job) for job in found.jobs], indent=1)
 
 
 def _node_files(admin: AdminClient, node: admin_pb2.Node, folder: str) -> BundleFiles:
-    """Yields the name and content of the support bundle's files on one node, in `folder`: its settings and resources,
-    and its metrics. Raises: `CliError` if the node cannot be asked.
-    """
+    """Yields the files with one node's facts and metrics. Raises: `CliError` if the node cannot be asked."""
     response = examine_node(admin, node, metrics=True)
     if response.error:
         raise CliError(response.error)
