@@ -19,7 +19,7 @@ _RELATIVE_LINK = re.compile(r"(?<!\w)\[([^]]*)]\((?!https?:)([^)#\s]*)[^)\s]*\)"
 
 
 def find_topics() -> dict[str, Path]:
-    """Returns the Markdown file of each page of the documentation, by the name that `raftcache help` takes for it."""
+    """Returns the Markdown file of each topic."""
     # A wheel has the pages inside the package, and a clone has them beside it.
     root = PACKAGE if (PACKAGE / "docs").is_dir() else PACKAGE.parent
     topics = {"changelog": root / "CHANGELOG.md"}
@@ -58,12 +58,9 @@ def page_text(page: Path, width: int) -> str:
 
 
 class _FoldedTable(TableElement):
-    """A Markdown table in which a word that is too long for its column continues on the next line. By default, rich
-    cuts it off.
-    """
+    """A Markdown table that wraps a word which is too long for its column. By default, rich cuts it off."""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Yields the table for rich to print."""
         for table in super().__rich_console__(console, options):
             assert isinstance(table, Table), table
             for column in table.columns:
