@@ -131,9 +131,7 @@ def _run_alone(config: "Config", ready_file: Path | None) -> None:
 
 
 def _run_supervised(host: "Config", number: int) -> None:
-    """Runs node `number` of a machine with several nodes in this process, which is a child of the process that
-    supervises them. `host` holds the settings of the whole machine.
-    """
+    """Runs node `number` of a host as a child of its supervisor. `host` holds the settings of the whole host."""
     from raftcache.config.processes import HostedNode
     from raftcache.server.process import NodeProcess, main_loop
     from raftcache.server.supervisor import follow_supervisor
@@ -158,9 +156,7 @@ def _plan_host(config: "Config") -> "Config":
 
 
 def _supervise(host: "Config", ready_file: Path | None) -> None:
-    """Runs the supervisor, which keeps one child process running for each node of the host. Raises: `CliError` if nodes
-    have failed.
-    """
+    """Keeps one child process running for each node of the host. Raises: `CliError` if nodes have failed."""
     import asyncio
 
     from raftcache.server.supervisor import Supervisor
@@ -173,9 +169,7 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
 
 
 def _prepare_process() -> None:
-    """Prepares the process for a long run: ignores stray signals, makes sure that descriptors 0 to 2 are open, and
-    enables stack dumps on crashes.
-    """
+    """Ignores stray signals, makes sure that descriptors 0 to 2 are open, and enables stack dumps on crashes."""
     # Operators send these signals to reload files or reopen a log, and by default each ends the process. The node
     # installs its SIGHUP handler later.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
@@ -193,9 +187,7 @@ def _prepare_process() -> None:
 
 
 def _open_crash_output() -> int:
-    """Returns a non-blocking descriptor of standard error for crash dumps, so that a full pipe cannot keep a crashed
-    node alive.
-    """
+    """Returns a non-blocking descriptor of standard error, so that a full pipe cannot keep a crashed node alive."""
     try:
         return os.open("/dev/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
     except OSError:
@@ -203,9 +195,7 @@ def _open_crash_output() -> int:
 
 
 def _speed_up_imports() -> None:
-    """Makes the import of the server faster. Its 600 modules take two thirds of a second, which is half of a
-    restart.
-    """
+    """Speeds up the import of the server, whose 600 modules take two thirds of a second, or half of a restart."""
     # structlog imports rich, where that is installed, for tracebacks in colour, which a node never prints: 50 ms.
     sys.modules.setdefault("rich", None)  # type: ignore[arg-type] # that is how an import is refused
     # Nothing that is imported becomes garbage. The node collects, and freezes, once when it has recovered.
@@ -213,9 +203,7 @@ def _speed_up_imports() -> None:
 
 
 def _announce_ready(addresses: "ListenAddresses", ready_file: Path | None) -> None:
-    """Announces that the node listens: writes its addresses as a line of JSON to `ready_file` and, if that does not
-    block, to standard output.
-    """
+    """Writes the node's addresses as a line of JSON to `ready_file` and, unless that blocks, to standard output."""
     document: dict[str, Any] = {
         "schema": "raftcache.ready/v1",
         "event": "ready",

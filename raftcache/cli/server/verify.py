@@ -61,9 +61,7 @@ def _advice(nodes: list["DataDirectoryCheck"]) -> str:
 
 
 def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
-    """Returns the result of `raftcache debug verify` for these data directories as one JSON document: the worst verdict, its
-    advice, the damaged files and all replicas.
-    """
+    """Returns the report on these data directories as one JSON document, with the worst of their verdicts."""
     verdict = max(found.verdict for found in nodes).name.lower()
     damage = [{"file": path, "reason": reason} for found in nodes for path, reason in found.damage]
     replicas = [
@@ -75,9 +73,7 @@ def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
 
 
 def _report_text(found: "DataDirectoryCheck") -> str:
-    """Returns the result of `raftcache debug verify` for one data directory as text: a table of its replicas, the damaged
-    files, and advice.
-    """
+    """Returns the report on one data directory as text."""
     rows = [
         [
             "?" if each.shard is None else each.shard,

@@ -93,9 +93,7 @@ def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> I
 
 
 def _decode_commands(entry: "LogEntry") -> list[object]:
-    """Returns the operations, or the Raft configuration, that a log entry holds. An undecodable entry gives one
-    placeholder with the reason.
-    """
+    """Returns an entry's operations or Raft configuration, or a placeholder that says why it is undecodable."""
     from raftcache.raft.configuration import decode_configuration
     from raftcache.raft.messages import EntryKind
     from raftcache.statemachine.codec import PutRun, decode_batch
@@ -110,9 +108,7 @@ def _decode_commands(entry: "LogEntry") -> list[object]:
 
 
 def _to_json(value: object, name: str, values: bool) -> Any:
-    """Converts `value`, the content of an operation's field `name`, to JSON. It omits fields that have their defaults,
-    and replaces bytes other than keys by their size unless `values` is set.
-    """
+    """Converts an operation's field `name` to JSON, leaving out defaults. `values` is the option `--values`."""
     if isinstance(value, bytes):
         return bytes_document(value) if values or name in KEY_FIELDS else {"bytes": len(value)}
     if isinstance(value, (list, tuple)):
