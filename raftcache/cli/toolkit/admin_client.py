@@ -42,9 +42,7 @@ ENDPOINT_CHOICE_SECONDS = 5.0
 """How long the endpoint that sees most of the cluster stays preferred. After that, the endpoints are compared again."""
 
 STARTUP_WAIT_SECONDS = 5.0
-"""How long a command waits for nodes that a script has started just before it. A node takes about one second to
-start.
-"""
+"""How long a command waits for nodes that a script has just started. A node starts in about one second."""
 RETRY_PAUSE_SECONDS = 0.2
 
 _NODE_LOCAL_REASONS = frozenset({DeadlineExpired.reason, Unavailable.reason})
@@ -73,11 +71,10 @@ class AdminRequest(Protocol[Response]):
 
 
 class AdminClient:
-    """A blocking client of the admin service, which tries a cluster's endpoints one after the other until a node
-    responds.
+    """A blocking client of the admin service, to be used as a context manager.
 
-    Use it as a context manager. All calls share one deadline, `target.timeout` seconds after construction, except
-    `query`, `read` and `call_with_retries`, which start a new one.
+    All calls share one deadline, `target.timeout` seconds after construction, except `query`, `read` and
+    `call_with_retries`, which start a new one.
     """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
@@ -108,7 +105,6 @@ class AdminClient:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Closes the client's connections."""
         self._transport.close()
 
     @property
@@ -136,11 +132,10 @@ class AdminClient:
             time.sleep(RETRY_PAUSE_SECONDS)
 
     def cluster(self) -> admin_pb2.GetClusterResponse:
-        """Returns the state of the cluster from the endpoint that sees most of it. Later calls ask that endpoint
-        first.
+        """Returns the cluster's status from the endpoint that sees most of it. Later calls ask that endpoint first.
 
         The search ends at the first endpoint that reaches a majority of every shard.
-        Raises: `RaftCacheError`, `CliError` where no node responds.
+        Raises: `RaftCacheError`; `CliError` if no node responds.
         """
         request = admin_pb2.GetClusterRequest()
         untried = list(self._endpoints)
@@ -157,9 +152,7 @@ class AdminClient:
         return widest
 
     def jobs(self, *, ended: bool) -> list[admin_pb2.Job]:
-        """Returns the cluster's jobs (long operations, such as replica moves) that are still open, or with `ended`
-        those that have ended.
-        """
+        """Returns the open jobs, or with `ended` those that have ended."""
         return list(self._read_metadata(admin_pb2.ListJobsRequest(ended=ended)).jobs)
 
     def job(self, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:
@@ -218,16 +211,12 @@ class AdminClient:
         return self._read(request)
 
     def choose_endpoint(self) -> None:
-        """Selects the endpoint that later calls try first: the node that sees most of the cluster or, if the user may
-        not see the cluster's status, the first node that responds.
-        """
+        """Prefers the endpoint that sees most of the cluster or, if the status is denied, the first that responds."""
         with suppress(PermissionDenied):
             self.cluster()
 
     def call_with_retries(self, request: AdminRequest[Response]) -> Response:
-        """Sends a request with a fresh deadline, and repeats it until then while no node responds. Long
-        commands, such as a backup, use it for each of their calls.
-        """
+        """Sends a request with a fresh deadline, and repeats it until then while no node responds."""
         self.restart_deadline()
         while True:
             try:
@@ -242,9 +231,7 @@ class AdminClient:
     # --- Asking -------------------------------------------------------------------------------------------------------
 
     def _read(self, request: AdminRequest[Response]) -> Response:
-        """Sends a request to one endpoint after the other, and returns the first response. That
-        endpoint is tried first from then on.
-        """
+        """Tries one endpoint after the other, returns the first response, and prefers that endpoint from then on."""
         failed: list[CallFailure] = []
         for endpoint in list(self._endpoints):
             last = endpoint == self._endpoints[-1]
@@ -260,12 +247,7 @@ class AdminClient:
         raise self._no_response_error(failed)
 
     def _read_metadata(self, request: AdminRequest[Response]) -> Response:
-        """Makes a read that a node answers from its own copy of the cluster metadata, which is stale if the node is cut
-        off.
-
-        If there are several endpoints and none was chosen recently, it first chooses the one that sees most of the
-        cluster.
-        """
+        """Reads from the endpoint that sees most of the cluster, because a node that is cut off has stale metadata."""
         if len(self._endpoints) > 1 and self._clock.monotonic_ns() >= self._chosen_until_ns:
             self.choose_endpoint()
         return self._read(request)
@@ -276,9 +258,7 @@ class AdminClient:
         self._endpoints.insert(0, endpoint)
 
     def _call(self, endpoint: str, request: AdminRequest[Response], seconds: float) -> Response | CallFailure:
-        """Sends one call to one endpoint with a timeout of `seconds`. Returns the response or the failure; it does not
-        raise.
-        """
+        """Sends one call to one endpoint with a timeout of `seconds`. A failure is returned, not raised."""
         call = ClientCall(
             endpoint, _METHODS[type(request)], request, seconds, self._cluster, endpoint != self._endpoints[-1]
         )
@@ -287,9 +267,7 @@ class AdminClient:
         return result
 
     def _no_response_error(self, failed: list[CallFailure]) -> CliError | Unauthenticated:
-        """Returns the error to raise after a call has failed on every endpoint. Its message lists the distinct
-        reasons.
-        """
+        """Returns the error for a call that has failed on every endpoint."""
         causes = [failure.error for failure in failed]
         if all(failure.reason == Unavailable.reason and not failure.unreachable for failure in failed):
             # The nodes did respond, so the addresses are right.
@@ -305,7 +283,5 @@ class AdminClient:
 
 
 def _view_rank(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
-    """Returns a sort key that is greater for the status from a node that sees more of the cluster. It compares whether
-    every shard has a majority, then the number of live nodes, then the version (epoch) of the node's cluster metadata.
-    """
+    """Returns a sort key that is greater for the status from a node that sees more of the cluster."""
     return view.failure_tolerance >= 0, sum(node.alive for node in view.nodes), view.epoch

@@ -30,9 +30,7 @@ It is None outside the shell, where each command opens its own.
 
 
 def require_cluster(target: Target) -> None:
-    """Fails at once if the user named no cluster and nothing listens on the default address, instead of retrying until
-    the timeout. Raises: `CliError`.
-    """
+    """Raises `CliError` without retrying if no cluster was named and nothing listens on the default address."""
     # A command that has added the nodes' own addresses has found its cluster already.
     if target.origin != DEFAULT_ORIGIN or len(target.endpoints) > 1:
         return

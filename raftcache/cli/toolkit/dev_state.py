@@ -108,9 +108,7 @@ class DevCluster:
 
 
 def state_directory() -> Path:
-    """Returns the directory for the state files of development clusters, following the XDG base directory
-    specification.
-    """
+    """Returns the directory of the state files, following the XDG base directory specification."""
     home = os.environ.get("XDG_STATE_HOME", "")
     base = Path(home) if Path(home).is_absolute() else Path.home() / ".local" / "state"
     return base / "raftcache" / "dev"
@@ -124,9 +122,7 @@ def check_tag(tag: str) -> str:
 
 
 def load(tag: str) -> DevCluster | None:
-    """Reads the state file of the development cluster `tag`, whose processes may be gone. Returns None if there is no
-    such file. Raises: `CliError` if it is unreadable.
-    """
+    """Reads the state file of `tag`, if there is one. Its processes may be gone. Raises: `CliError` if unreadable."""
     path = state_directory() / f"{tag}.json"
     try:
         return _decode(json.loads(path.read_text()))
@@ -155,9 +151,7 @@ def forget(cluster: DevCluster) -> None:
 
 
 def save_layout(cluster: DevCluster) -> None:
-    """Writes the cluster's layout (nodes, ports and shards) into its data directory, so that it can be started again in
-    the same form.
-    """
+    """Writes the cluster's layout file, so that it can be started again in the same form."""
     document = _encode(cluster)
     for node in document["nodes"]:
         node.pop("process")
@@ -166,9 +160,7 @@ def save_layout(cluster: DevCluster) -> None:
 
 
 def load_layout(directory: Path) -> DevCluster | None:
-    """Returns the cluster whose layout is saved in a data directory, or None if there is none. Raises: `CliError` if
-    the file is unreadable.
-    """
+    """Reads the layout file of a data directory, if there is one. Raises: `CliError` if it is unreadable."""
     path = directory / DATA_FILE
     try:
         return _decode(json.loads(path.read_text()))
@@ -243,16 +235,11 @@ def _encode(cluster: DevCluster) -> dict[str, Any]:
 
 
 def _encode_process(process: ProcessIdentity | None) -> dict[str, Any] | None:
-    """Returns a process's pid and start time as JSON for a development cluster's state file, or None without a
-    process.
-    """
     return None if process is None else {"pid": process.pid, "started": process.started}
 
 
 def _decode(document: dict[str, Any]) -> DevCluster:
-    """Returns the development cluster that the JSON document of a state file describes. Raises: `ValueError` if it has
-    another schema.
-    """
+    """Decodes the JSON of a state file or layout file. Raises: `ValueError` if it has another schema."""
     if document["schema"] != SCHEMA:
         raise ValueError(f"its schema is {document['schema']!r}, not {SCHEMA!r}")
     return DevCluster(
@@ -277,7 +264,4 @@ def _decode(document: dict[str, Any]) -> DevCluster:
 
 
 def _decode_process(document: dict[str, Any] | None) -> ProcessIdentity | None:
-    """Returns the process (pid and start time) that a development cluster's state file names, or None if it names
-    none.
-    """
     return None if document is None else ProcessIdentity(int(document["pid"]), str(document["started"]))

@@ -12,8 +12,7 @@ DEFAULT_ORIGIN = "the default address"
 
 
 def find_default_endpoints() -> tuple[tuple[str, ...], str]:
-    """Returns the client addresses of the development cluster that runs on this machine, or else the default address,
-    and a phrase that says where they come from.
+    """Returns the default endpoints, and a phrase that says where they come from.
 
     Raises: `UsageError` if several development clusters could be meant.
     """

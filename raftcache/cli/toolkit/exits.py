@@ -41,9 +41,6 @@ class CliError(Exception):
     """An error that ends a command with a message, an exit code and an optional hint on what to do."""
 
     def __init__(self, message: str, *, code: ExitCode = ExitCode.FAILURE, hint: str = "") -> None:
-        """Creates the error that ends a command with the exit code `code`. `message` says what happened, and `hint`
-        says in one or more lines what to do now.
-        """
         super().__init__(message)
         self.message = message
         self.code = code

@@ -39,9 +39,7 @@ EXIT_CODES: dict[str, ExitCode] = {
     "OUTCOME_UNKNOWN": ExitCode.UNKNOWN,
     "AMBIGUOUS_RESULT": ExitCode.UNKNOWN,
 }
-"""The exit code for each error reason. An error class whose reason is missing here gets the code of its nearest base
-class.
-"""
+"""The exit code for each error reason. An error whose reason is missing gets the code of its nearest base class."""
 
 _TIMEOUT_HINT = "`raftcache status` shows what is wrong; --timeout allows more time"
 _UNKNOWN_OUTCOME_HINT = "the write may have happened, or may still happen: read before you repeat it"
@@ -69,18 +67,14 @@ _Value = TypeVar("_Value")
 
 
 def exit_code_of(error: errors.RaftCacheError, *, writes: bool = False) -> ExitCode:
-    """Returns the exit code for `error`. It is `UNKNOWN` if the command `writes` and the error leaves open whether the
-    write took effect.
-    """
+    """Returns the exit code for `error`. `writes` says whether the command may have changed something."""
     if writes and not error.definite:
         return ExitCode.UNKNOWN
     return _lookup_by_class(EXIT_CODES, error, ExitCode.FAILURE)
 
 
 def to_cli_error(error: errors.RaftCacheError, *, writes: bool = False) -> CliError:
-    """Returns `error` as a `CliError` with an exit code and a hint. `writes` says whether the command may have changed
-    something.
-    """
+    """Returns `error` with an exit code and a hint. `writes` says whether the command may have changed something."""
     code = exit_code_of(error, writes=writes)
     hint = (
         _UNKNOWN_OUTCOME_HINT if code is ExitCode.UNKNOWN else _lookup_by_class(HINTS, error, "") or _limit_hint(error)
@@ -90,9 +84,7 @@ def to_cli_error(error: errors.RaftCacheError, *, writes: bool = False) -> CliEr
 
 @contextmanager
 def translate_errors(*, writes: bool) -> Iterator[None]:
-    """Turns a `RaftCacheError` that the block raises into a `CliError`. `writes` says whether the block may change
-    something; then an error that leaves the outcome open exits with `UNKNOWN`.
-    """
+    """Turns a `RaftCacheError` of the block into a `CliError`. `writes` says whether the block may change anything."""
     try:
         yield
     except errors.RaftCacheError as error:
@@ -114,9 +106,7 @@ def larger_values_hint(size: int) -> str:
 
 
 def _limit_hint(error: errors.RaftCacheError) -> str:
-    """Returns a hint that gives the size limit which a request exceeded in a readable unit, or an empty string for
-    other errors.
-    """
+    """Returns a hint with the exceeded size limit in a readable unit, or "" for other errors."""
     setting, limit = (error.metadata.get(name, "") for name in ("setting", "limit"))
     if not setting.endswith("_bytes_max") or not limit.isdecimal():
         return ""
@@ -129,9 +119,7 @@ def _limit_hint(error: errors.RaftCacheError) -> str:
 
 
 def _lookup_by_class(table: dict[str, _Value], error: errors.RaftCacheError, otherwise: _Value) -> _Value:
-    """Looks `error` up in a `table` that is keyed by the `reason` codes of error classes. Returns the value for its
-    class or its nearest base class, or else `otherwise`.
-    """
+    """Returns the value in `table` for the reason of the error's class or nearest base class, or else `otherwise`."""
     for cls in type(error).__mro__:
         if issubclass(cls, errors.RaftCacheError) and cls.reason in table:
             return table[cls.reason]

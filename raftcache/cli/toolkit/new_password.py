@@ -61,9 +61,7 @@ def read_secret(path: Path) -> bytes:
 
 
 def new_password_options(*, may_generate: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Returns a decorator that adds the options for a new password to a command, which gets them as the parameter
-    `password_source`. With `may_generate` they include `--generate-password`.
-    """
+    """Returns a decorator that adds the options for a new password, as the parameter `password_source`."""
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         @click.option("--password-stdin", is_flag=True, help="Read the new password from standard input.")

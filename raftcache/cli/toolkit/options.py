@@ -37,9 +37,7 @@ SHARED_FLAGS = frozenset({"--tls", "--allow-plaintext"})
 """The options without a value that may also stand before the subcommand's name."""
 
 TIMEOUT = "10s"
-"""The default of `--timeout`. It allows for two elections on a slow disk, so a command that is typed during a failover
-succeeds.
-"""
+"""The default of `--timeout`. It allows for two elections on a slow disk, so a command survives a failover."""
 FILE_BYTES_MAX = 32 << 20
 """The most bytes that are read from a file or standard input, which could be endless. No node accepts a larger request
 (`limits.batch_bytes_max`).
@@ -64,9 +62,7 @@ def parse_seconds(text: str) -> float:
 
 
 def duration(value: str | float) -> float:
-    """Parses a duration option such as `500ms`, `10s` or `2m` into seconds. Raises: `BadParameter` unless it is above 0
-    and at most 24 hours.
-    """
+    """Parses a duration into seconds. Raises: `BadParameter` unless it is above 0 and at most 24 hours."""
     if isinstance(value, float):
         return value
     seconds = parse_seconds(value)
@@ -130,18 +126,14 @@ def confirm(loss: str, *, yes: bool) -> None:
 
 
 def with_default_timeout(ctx: click.Context, target: Target, seconds: float) -> Target:
-    """Returns `target` with a timeout of `seconds`, unless the user gave `--timeout`. Slow commands use it to raise
-    their default.
-    """
+    """Returns `target` with a timeout of `seconds`, unless the user gave `--timeout`."""
     if ctx.get_parameter_source("timeout") is ParameterSource.DEFAULT:
         return replace(target, timeout=seconds)
     return target
 
 
 def target_options(function: Decorated) -> Decorated:
-    """Adds `--endpoints`, `--profile`, `--timeout`, and the options for TLS and credentials to a command, which gets
-    them as the parameter `target`.
-    """
+    """Adds the options for the cluster, the timeout, TLS and credentials, as the parameter `target`."""
 
     @functools.wraps(function)
     def run(*args: Any, **options: Any) -> Any:
@@ -152,9 +144,7 @@ def target_options(function: Decorated) -> Decorated:
 
 
 def connection_options(function: Decorated) -> Decorated:
-    """Adds the options that `build_target` reads to a command, which gets their values under the names in
-    `TARGET_PARAMETERS`.
-    """
+    """Adds the options that `build_target` reads, as the parameters in `TARGET_PARAMETERS`."""
     path = click.Path(dir_okay=False)
     decorators = (
         click.option(
@@ -225,9 +215,7 @@ def connection_options(function: Decorated) -> Decorated:
 
 
 def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the options of `target_options` and `--namespace` to a command on keys, which gets them as the parameter
-    `target`.
-    """
+    """Adds the `target_options` and `--namespace`, as the parameter `target`."""
 
     @click.option(
         "--namespace",
@@ -247,14 +235,9 @@ def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class TextCommand(click.Command):
-    """A click command whose arguments are arbitrary text. If one is mistaken for an option, the error explains how to
-    use `--`.
-    """
+    """A command whose arguments are arbitrary text. If one is mistaken for an option, the error explains `--`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parses the arguments as click does. The error for an unknown option gets a hint, usually to write `--` before
-        a key or value that begins with a dash.
-        """
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -280,9 +263,7 @@ def key_option(function: Decorated) -> Decorated:
 
 
 def take_key(words: list[str], key_b64: bytes | None) -> bytes:
-    """Returns the command's key: `key_b64` if it is given, otherwise the first of `words`, which it removes. Raises:
-    `UsageError` if the key is missing or empty.
-    """
+    """Returns `key_b64`, or else pops the first of `words`. Raises: `UsageError` if the key is missing or empty."""
     if key_b64 is not None:
         key = key_b64
     elif words:
@@ -295,9 +276,7 @@ def take_key(words: list[str], key_b64: bytes | None) -> bytes:
 
 
 def take_keys(words: tuple[str, ...], key_b64: bytes | None) -> list[bytes]:
-    """Returns all keys of a command: `key_b64`, if it is given, and `words`. Raises: `UsageError` if there is none, or
-    one is empty.
-    """
+    """Returns the keys in `key_b64` and `words`. Raises: `UsageError` if there is none, or one is empty."""
     left = list(words)
     keys = [take_key(left, key_b64)]
     while left:
@@ -312,9 +291,7 @@ def reject_extra_arguments(words: list[str]) -> None:
 
 
 def read_file(path: Path) -> bytes:
-    """Returns the content of a file, or of standard input for `-`. Raises: `UsageError` if it is unreadable or too
-    large.
-    """
+    """Reads a file, or standard input for `-`. Raises: `UsageError` if it is unreadable or too large."""
     if str(path) == "-":
         if sys.stdin is None:
             raise click.UsageError("there is no standard input to read from")

@@ -113,7 +113,7 @@ def plural(count: int, noun: str) -> str:
 
 
 def bytes_document(data: bytes) -> dict[str, str]:
-    """Returns bytes in their JSON form: `{"text": ...}` if they are valid UTF-8, otherwise `{"b64": ...}`."""
+    """Returns bytes in their JSON form."""
     try:
         return {"text": data.decode()}
     except UnicodeDecodeError:
@@ -136,27 +136,21 @@ def printable(data: bytes, *, lines: bool = False) -> str:
 
 
 def _escape_byte(byte: int) -> str:
-    """Returns a byte as text for a terminal: printable ASCII as it is, a backslash doubled, and anything else as a
-    hexadecimal escape.
-    """
+    """Returns a byte as text, escaped if it is a backslash or not printable ASCII."""
     if byte == 0x5C:
         return "\\\\"
     return chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}"
 
 
 def _escape_character(character: str) -> str:
-    """Returns a character as text for a terminal: as it is if it is printable, a backslash doubled, and anything else
-    as a Python escape.
-    """
+    """Returns a character, escaped as in Python if it is a backslash or not printable."""
     if character == "\\":
         return "\\\\"
     return character if character.isprintable() else ascii(character)[1:-1]
 
 
 def write_value(value: bytes) -> None:
-    """Writes a stored value to standard output: escaped on a terminal, and otherwise as its exact bytes without a
-    newline.
-    """
+    """Writes a stored value to standard output: escaped on a terminal, and otherwise exactly, without a newline."""
     if sys.stdout is None:
         raise CliError("there is no standard output to write the value to")
     if not sys.stdout.isatty():

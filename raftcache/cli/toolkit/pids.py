@@ -51,9 +51,7 @@ def is_paused(process: ProcessIdentity) -> bool:
 
 
 def send_signal(process: ProcessIdentity, number: signal.Signals) -> bool:
-    """Sends a signal to this very process, never to a later one with its pid. Returns False if it has exited. Raises:
-    `PermissionError`.
-    """
+    """Sends a signal to a process. Returns False if it has exited. Raises: `PermissionError`."""
     try:
         descriptor = os.pidfd_open(process.pid)
     except ProcessLookupError:
@@ -73,9 +71,7 @@ def send_signal(process: ProcessIdentity, number: signal.Signals) -> bool:
 
 
 def _send_without_descriptor(process: ProcessIdentity, number: signal.Signals) -> bool:
-    """Signals a process by its pid after checking its start time, on systems without pidfds. Returns False if it has
-    exited.
-    """
+    """Does what `send_signal` does, on systems without pidfds."""
     if not is_alive(process):
         return False
     try:
@@ -110,9 +106,7 @@ def wait_gone(processes: Iterable[ProcessIdentity], seconds: float) -> list[Proc
 
 
 def _read_status(pid: int) -> tuple[str, str] | None:
-    """Returns a token for the start of process `pid`, which tells it from a later process with the same pid, and its
-    state letter. Returns None if it does not exist or is a zombie. It reads /proc, or asks `ps` where there is none.
-    """
+    """Returns the opaque start time and the state letter of process `pid`, or None if it is gone."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except (FileNotFoundError, ProcessLookupError):
@@ -124,9 +118,7 @@ def _read_status(pid: int) -> tuple[str, str] | None:
 
 
 def _kernel_boot_id() -> str:
-    """Returns Linux's random id of the current boot, which tells process start times of different boots apart, or an
-    empty string if it is unreadable.
-    """
+    """Returns Linux's id of the current boot, which tells start times of different boots apart, or "" if unreadable."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -134,9 +126,7 @@ def _kernel_boot_id() -> str:
 
 
 def _read_status_with_ps(pid: int) -> tuple[str, str] | None:
-    """Returns the start time and the state letter of process `pid` from `ps`, for systems without /proc. Returns None
-    if it does not exist or is a zombie.
-    """
+    """Does what `_read_status` does, on systems without /proc."""
     import subprocess
 
     done = subprocess.run(

@@ -28,7 +28,7 @@ class Profile:
     password: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     token_id: str = ""
-    """The id of `token` if `raftcache auth login` has created it, so that `raftcache auth logout` revokes it; otherwise empty."""
+    """The id of `token` if `login` has created it, so that `logout` revokes it; otherwise empty."""
     expires_ms: int = 0
     """The time at which `token` expires, in milliseconds since 1970, or 0 if that is unknown."""
 
@@ -48,9 +48,7 @@ class Profiles:
         return self.by_name[name]
 
     def name_for(self, endpoints: tuple[str, ...]) -> str:
-        """Returns the name of the profile that lists all of `endpoints`. If several do, it returns the current
-        profile's name if that is among them. In all other cases it returns "".
-        """
+        """Returns the current profile's name if it lists all `endpoints`, else the only one that does, else ""."""
         names = [name for name, profile in self.by_name.items() if set(endpoints) <= set(profile.endpoints)]
         return self.current if self.current in names else names[0] if len(names) == 1 else ""
 

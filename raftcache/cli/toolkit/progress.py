@@ -14,14 +14,10 @@ BURST_NS = NS_PER_SECOND // 4
 
 
 class TransferProgress:
-    """Runs the tasks of a long transfer in threads, limits their rate, and shows a progress bar if standard error is a
-    terminal.
-    """
+    """Runs the tasks of a long transfer in threads, limits their rate, and shows a progress bar on a terminal."""
 
     def __init__(self, label: str, records: int, *, bytes_per_second: int = 0) -> None:
-        """Creates the progress bar, titled `label`, and the rate limit of a backup or restore. `records` is the
-        expected total, which may be an estimate. `bytes_per_second` limits all threads together; 0 means no limit.
-        """
+        """`records` is the estimated total. `bytes_per_second` limits all threads together; 0 means no limit."""
         self._bar = click.progressbar(length=max(1, records), label=label, file=sys.stderr)
         self._bytes_per_second = bytes_per_second
         self._clock = SystemClock()

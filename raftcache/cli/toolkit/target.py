@@ -41,7 +41,6 @@ It is None outside the shell.
 
 
 def _no_credentials() -> "Credentials":
-    """Returns credentials without a user or secret."""
     from raftcache.client.model.credentials import Credentials
 
     return Credentials()
@@ -49,9 +48,7 @@ def _no_credentials() -> "Credentials":
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The cluster that a command talks to: its endpoints, the timeout, the TLS files, the namespace and the user's
-    credentials.
-    """
+    """The cluster that a command talks to, and how it connects and signs in."""
 
     endpoints: tuple[str, ...]
     origin: str
@@ -195,9 +192,7 @@ def has_terminal() -> bool:
 def _find_endpoints(
     given: str | None, name: str, profiles: Profiles, *, creates_profile: bool
 ) -> tuple[str | tuple[str, ...], str]:
-    """Returns a command's endpoints, unparsed, and a phrase that says where they come from. `given` is the value of
-    `--endpoints`, and `name` that of `--profile`. `creates_profile` is true for `raftcache auth login`.
-    """
+    """Returns the unparsed endpoints and their origin. `given` is `--endpoints`, and `name` is `--profile`."""
     from raftcache.cli.toolkit.dev_state import all_tags
     from raftcache.cli.toolkit.endpoints import find_default_endpoints
 
