@@ -14,8 +14,8 @@ _NAMESPACE_RATES = ("hits_per_second", "misses_per_second", "evictions_per_secon
 
 
 def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int) -> Document:
-    """Returns one sample of `raftcache cluster top -o json`, taken at `now_ms` milliseconds since 1970. Namespaces and shards
-    are listed busiest first. A number that is unknown is None.
+    """Returns one sample, taken at the Unix time `now_ms`. Namespaces and shards are listed busiest first. A number
+    that is unknown is None.
     """
     reports = {each.node: each for each in load.nodes}
     nodes = sorted(cluster.nodes, key=lambda node: (len(node.name), node.name))
