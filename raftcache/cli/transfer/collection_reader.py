@@ -35,9 +35,7 @@ class CollectionSource(Protocol):
         ...
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Starts watching `key`, and returns a function that tells whether the key has been written or removed since.
-        That function may be called only once.
-        """
+        """Returns a function, to be called only once, that tells whether `key` was written or removed meanwhile."""
         ...
 
 
@@ -46,18 +44,14 @@ class UnreadableKey(Exception):
 
 
 def first_read(key: bytes, type_name: str) -> Command:
-    """Returns the Redis command that reads about the first `FIRST_COUNT` elements of the collection under `key`.
-    `type_name` is its type as Redis' TYPE names it, such as `hash`. For a small collection, the reply has all elements.
-    """
+    """Returns the command that reads about the first `FIRST_COUNT` elements, which is all of a small collection."""
     return _read_command(key, type_name, _START, FIRST_COUNT)
 
 
 def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionPart] | None:
-    """Returns the collection under `key`, split into parts, if `reply` has all its elements. `reply` answers the
-    command from `first_read`, which asks for the first few. `type_name` is the Redis type, such as `hash`.
+    """Returns the parts of a collection if the `reply` to its `first_read` has all its elements.
 
-    Returns an empty list if the key is gone. Returns None if more elements may follow, `reply` is an error, or the type
-    is `stream`: the caller must then use `read_parts`.
+    The list is empty if the key is gone. None means that the caller must use `read_parts`.
     """
     if isinstance(reply, Exception) or type_name == "stream":
         return None
@@ -69,8 +63,7 @@ def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionP
 
 
 def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator[CollectionPart]:
-    """Reads the collection under `key` from `source`, and yields it in parts of bounded size, or nothing if it is gone.
-    `type_name` is its Redis type, such as `hash`. An element of a hash, a set or a sorted set may be yielded twice.
+    """Yields a collection in parts, or nothing if it is gone. An element of a hash, set or sorted set may repeat.
 
     Raises: `UnreadableKey`, possibly after some parts.
     """
@@ -90,9 +83,7 @@ def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator
 
 
 def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[list[Element]]:
-    """Reads the collection of the Redis type `type_name` under `key`, and yields its elements in lists of bounded size.
-    It ends early if the key gets another type. Raises: `UnreadableKey`.
-    """
+    """Yields a collection's elements in bounded lists, and stops if its type changes. Raises: `UnreadableKey`."""
     position: bytes | None = _START
     count = FIRST_COUNT
     while position is not None:
@@ -110,9 +101,7 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
 
 
 def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Command:
-    """Returns the Redis command that reads about `count` elements of the collection under `key`, from `position` on.
-    That is an index if `type_name` is `list`, an entry's id if it is `stream`, and otherwise a scan cursor.
-    """
+    """Returns the command that reads about `count` elements from `position`: an index, a stream id or a cursor."""
     if type_name == "list":
         return [b"LRANGE", key, position, b"%d" % (int(position) + count - 1)]
     if type_name == "stream":
@@ -121,9 +110,7 @@ def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Co
 
 
 def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[list[Element], bytes | None]:
-    """Parses the Redis `reply` to a read of `count` elements from `position` on, in a collection of the type
-    `type_name`. Returns the elements, and the cursor, index or id at which the next read begins, or None at the end.
-    """
+    """Parses the reply to a `_read_command` into the elements and the next position, which is None at the end."""
     if type_name == "list":
         return [[each] for each in reply], None if len(reply) < count else b"%d" % (int(position) + count)
     if type_name == "stream":
@@ -145,11 +132,7 @@ def _id_after(entry_id: bytes) -> bytes | None:
 
 
 def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:
-    """Runs XINFO STREAM, and stores the stream's last id, counters and number of consumer groups in `part`, the last
-    part of its copy. It does nothing if the stream is gone.
-
-    Raises: `UnreadableKey`.
-    """
+    """Adds a stream's counters and number of groups to its last `part`, unless it is gone. Raises: `UnreadableKey`."""
     (reply,) = source.read([[b"XINFO", b"STREAM", part.key]])
     if isinstance(reply, Exception):
         if not str(reply).removeprefix("ERR ").startswith(("no such key", "WRONGTYPE")):

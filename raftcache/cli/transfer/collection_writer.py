@@ -32,9 +32,7 @@ TEMPORARY_TTL_MS = 600_000
 """How long a temporary key outlives its last part."""
 BATCH_KEYS_MAX = 100
 BATCH_ELEMENTS_MAX = 2000
-"""The most elements in one call that writes several small collections. `BATCH_KEYS_MAX` and `PART_BYTES_MAX` limit that
-call too.
-"""
+"""The most elements in one batch of small collections. `BATCH_KEYS_MAX` and `PART_BYTES_MAX` limit it too."""
 
 _ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
 _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
@@ -73,7 +71,7 @@ class CollectionWriter:
         self._temporary = b""
         """The key under which a large collection is being built, or empty if there is none or it was refused."""
         self._is_created = False
-        """Whether the temporary key, under which a large collection is being built, has been written yet."""
+        """Whether the temporary key has been written yet."""
 
     def write(self, part: CollectionPart, ttl: CollectionTtl) -> None:
         """Writes the next part of a collection. A small collection may be buffered until a later `write` or `flush`.
@@ -98,17 +96,13 @@ class CollectionWriter:
             self._on_refused(part.key, error)
 
     def abandon(self) -> None:
-        """Deletes the temporary key under which a large collection is being built, if there is one. `write` then
-        ignores the remaining parts of that collection.
-        """
+        """Deletes the temporary key, if there is one. `write` then ignores the remaining parts of its collection."""
         temporary, self._temporary = self._temporary, b""
         if temporary and self._is_created:
             self._commands.write([[b"DEL", temporary]])
 
     def flush(self) -> None:
-        """Writes the small collections that `write` has buffered. If that fails, it writes them one by one to find the
-        key that is refused.
-        """
+        """Writes the buffered collections. If that is refused, it writes them one by one to find the key at fault."""
         batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, {}, 0, 0
         if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
             self.written += len(batch)
@@ -120,9 +114,7 @@ class CollectionWriter:
                 self._on_refused(key, error)
 
     def _add_to_batch(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Buffers the commands that replace a key by the small collection whose only part is `part`. It sends the
-        buffer when that is full.
-        """
+        """Buffers a collection of a single part, and sends the buffer when that is full."""
         key, size = part.key, 3 * len(part.key) + bytes_of(part.elements)
         if self._batch_bytes + size > PART_BYTES_MAX:
             self.flush()
@@ -133,10 +125,7 @@ class CollectionWriter:
             self.flush()
 
     def _extend(self, commands: list[Command]) -> None:
-        """Runs `commands`, which add elements to the temporary key of a large collection, and renews that key's TTL.
-
-        Raises: `PreconditionFailed` if the temporary key has disappeared.
-        """
+        """Runs `commands` on the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it is gone."""
         renew = CollectionTtl(TEMPORARY_TTL_MS).command(self._temporary)
         existed, *replies = self._commands.write([renew, *commands, renew])
         was_created, self._is_created = self._is_created, True
@@ -145,9 +134,7 @@ class CollectionWriter:
             raise _vanished_error()
 
     def _finish(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Completes a large collection after its last `part`: it sets a stream's counters and the TTL, and renames the
-        temporary key to the real one.
-        """
+        """Sets a stream's counters and the TTL after the last `part`, and renames the temporary key to the real one."""
         key = self._temporary
         if part.stream is not None:
             # XSETID needs a stream, and only XADD creates one.
@@ -164,9 +151,7 @@ class CollectionWriter:
         self._temporary = b""
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
-        """Runs `commands`, and returns None if all succeed. If one of their keys is refused, it returns that error. Any
-        other error is raised.
-        """
+        """Runs `commands`, and returns the error if it is one of `_REFUSALS`. Any other error is raised."""
         try:
             _check(self._commands.write(commands))
         except _REFUSALS as error:
@@ -175,9 +160,7 @@ class CollectionWriter:
 
 
 def temporary_key(key: bytes) -> bytes:
-    """Returns a random key under which an import builds a collection before renaming it to `key`. It begins like `key`
-    and has the same slot.
-    """
+    """Returns a random key that begins like `key` and has the same slot."""
     head, slot = key[:TEMPORARY_PREFIX_BYTES] + TEMPORARY_MARK + secrets.token_hex(8).encode(), slot_of(key)
     if b"{" not in head:
         return head + tag_of(slot)
@@ -192,16 +175,11 @@ def _check(replies: list[Any]) -> None:
 
 
 def _vanished_error() -> PreconditionFailed:
-    """Returns the error for an import whose temporary key, under which a large collection is built part by part, has
-    been evicted, deleted or expired before the last part.
-    """
     return PreconditionFailed("its temporary key was evicted, was deleted or has expired before it was complete")
 
 
 def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
-    """Returns the Redis commands that add `elements` to the collection under `key`. `type_name` is its Redis type, such
-    as `hash`.
-    """
+    """Returns the commands that add `elements` to the collection under `key`."""
     if type_name == "stream":
         return [[b"XADD", key, *entry] for entry in elements]
     step = -1 if type_name == "zset" else 1
@@ -209,9 +187,7 @@ def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[C
 
 
 def _state_command(key: bytes, state: StreamCounters) -> Command:
-    """Returns the Redis command that sets the last id and the counters of the stream under `key` to those
-    in `state`.
-    """
+    """Returns the command that sets a stream's last id and counters."""
     added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
     deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
     return [b"XSETID", key, state.last_id, *added, *deleted]

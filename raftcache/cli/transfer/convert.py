@@ -24,8 +24,7 @@ from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 
 
 def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
-    """Replaces the namespace `name` by a copy that keeps all keys in one shard if `pinned`, and otherwise spreads them
-    over all shards. The original stays as `NAME.old`. Returns a sentence that says what was done.
+    """Replaces the namespace `name` by a pinned or sharded copy, and returns a sentence that says what was done.
 
     Raises: `CliError`, `RaftCacheError`.
     """

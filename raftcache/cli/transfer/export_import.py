@@ -137,9 +137,7 @@ class _ChangedCollections:
         self._count = 0
 
     def check(self, line: KeyLine) -> KeyLine:
-        """Returns `line` unchanged. If it is the last line of a collection that changed during the export, it counts
-        that collection, and names the first few on standard error.
-        """
+        """Returns `line`. If it ends a changed collection, that is counted, and the first few are named."""
         if isinstance(line.content, CollectionPart) and line.content.changed:
             self._count += 1
             if self._count <= CHANGED_SHOWN:

@@ -42,9 +42,7 @@ class Exporter:
                 yield timed[at : at + GROUP_KEYS]
 
     def lines(self, groups: Iterable[list[tuple[Entry, int | None]]]) -> Iterator[KeyLine]:
-        """Yields the lines of an export for `groups`, the lists of `(entry, expiry)` from `entries`: one line for a
-        plain value, and one or more for a collection, whose elements it reads. Keys with a lease are counted and left
-        out.
+        """Yields the lines for the `groups` from `entries`. Keys with a lease are counted and left out.
 
         Raises: `RaftCacheError`, `CliError`.
         """
@@ -65,9 +63,7 @@ class Exporter:
                         yield KeyLine(entry.key, part, at_ms)
 
     def _parts(self, entry: Entry, first_reply: Any) -> Iterator[CollectionPart]:
-        """Yields the collection under the key of `entry` in parts of bounded size. `first_reply` is the reply to the
-        Redis command that has read its first elements; the rest is read here if necessary. Raises: `CliError`.
-        """
+        """Yields a collection in parts. `first_reply` is the reply to its `first_read`. Raises: `CliError`."""
         whole = whole_collection(entry.key, entry.type, first_reply)
         try:
             yield from read_parts(self, entry.key, entry.type) if whole is None else whole
@@ -75,16 +71,13 @@ class Exporter:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs Redis commands that change nothing, and returns their replies. If together they exceed a limit, that
-        error is returned as the reply to each.
-        """
+        """Implements `CollectionSource.read`. If the commands together exceed a limit, each gets that error."""
         try:
             return self._commands.read(commands)
         except InvalidRequest as error:
             return [ErrorReply(error.message)] * len(commands)
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Returns a function that says whether `key` has been written or removed since this call."""
 
         def revisions() -> list[int]:
             return [entry.revision for entry in self._client.scan(start=key, end=key + b"\0", keys_only=True)]

@@ -57,9 +57,7 @@ class ClusterClock:
 
 
 class Importer:
-    """Writes the lines of an export into one namespace, in batches. It overwrites existing keys, and skips those that
-    have expired.
-    """
+    """Writes the lines of an export in batches. It overwrites existing keys, and skips expired ones."""
 
     def __init__(self, client: Client, commands: NamespaceCommands, clock: ClusterClock) -> None:
         self.expired = 0
@@ -72,9 +70,7 @@ class Importer:
         Lines of the same key must not overtake each other.
         """
         self._previous: CollectionPart | None = None
-        """The collection part on the previous line if that collection continues on the next line, and
-        otherwise None.
-        """
+        """The part on the previous line, if its collection continues on the next line."""
         self._skips = False
         """Whether the key of the latest line has expired, so that its lines are skipped."""
 
@@ -115,10 +111,7 @@ class Importer:
         self._flush()
 
     def _add(self, number: int, line: KeyLine) -> None:
-        """Imports `line`, which is line `number` of the export, now or with the next batch. It skips an expired key.
-
-        Raises: `ValueError` or `InvalidRequest` if the line is invalid.
-        """
+        """Imports or buffers line `number`. Raises: `ValueError` or `InvalidRequest` if it is invalid."""
         content, at_ms = line.content, line.expire_at_ms
         part = content if isinstance(content, CollectionPart) else None
         self._check_order(part)
@@ -141,11 +134,7 @@ class Importer:
         self._values.write(line.key, content, ttl=ttl)
 
     def _check_order(self, part: CollectionPart | None) -> None:
-        """Checks that the parts of each collection come on consecutive lines, in order and with none missing. `part` is
-        the content of the next line, or None if that has a plain value.
-
-        Raises: `ValueError` if a part is missing.
-        """
+        """Raises `ValueError` if a part is missing before the next line, whose `part` is None for a plain value."""
         previous = self._previous
         if previous is None:
             if part is not None and part.number:

@@ -25,9 +25,7 @@ _STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id"}
 
 @dataclass(slots=True)
 class KeyLine:
-    """One line of the output of `raftcache export`: a key with its plain value, or with some elements of its
-    collection.
-    """
+    """One line of an export: a key with its plain value, or with a part of its collection."""
 
     key: bytes
     content: bytes | CollectionPart
@@ -65,11 +63,7 @@ def _short_document(data: bytes) -> str | dict[str, str]:
 
 
 def parse_line(data: bytes) -> KeyLine:
-    """Parses one line of the output of `raftcache export`: a JSON object with a key, its expiry, and its value or some
-    elements of its collection.
-
-    Raises: `ValueError` if it is malformed; `RecursionError` if the JSON is nested too deeply.
-    """
+    """Parses one line. Raises: `ValueError` if it is malformed; `RecursionError` if it is nested too deeply."""
     fields = json.loads(data)
     names = fields.keys() if isinstance(fields, dict) else set()
     if not ({"key", "value"} <= names <= _VALUE_FIELDS or {"key", "type", "elements"} <= names):
@@ -84,9 +78,7 @@ def parse_line(data: bytes) -> KeyLine:
 
 
 def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
-    """Returns the part of the collection under `key` that one line of an export holds. `fields` is that line's JSON
-    object. Raises: `ValueError` if it is malformed.
-    """
+    """Parses the JSON object of a line that holds a part of a collection. Raises: `ValueError`."""
     name, elements, number = fields["type"], fields["elements"], fields.get("part", 0)
     if name not in COLLECTION_TYPES:
         raise ValueError(f'"type" is one of {", ".join(COLLECTION_TYPES)}')
@@ -107,10 +99,9 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
 
 
 def _parse_element(type_name: str, field: object) -> Element:
-    """Parses the JSON value `field` as one element of a collection of the type `type_name`. It refuses a score that is
-    no number here, because the import deletes the old key before it adds the elements.
+    """Parses one element of a collection. Raises: `ValueError`.
 
-    Raises: `ValueError`.
+    A score that is no number is refused here, because the import deletes the old key before it adds the elements.
     """
     match type_name, field:
         case "set" | "list", _:
@@ -128,9 +119,7 @@ def _parse_element(type_name: str, field: object) -> Element:
 
 
 def _parse_bytes(field: object) -> bytes:
-    """Returns the bytes of a key or value in an imported line: a string, `{"text": ...}` or `{"b64": ...}`. Raises:
-    `ValueError`.
-    """
+    """Parses a key or value: a string, `{"text": ...}` or `{"b64": ...}`. Raises: `ValueError`."""
     match field:
         case str(text) | {"text": str(text)}:
             return text.encode()

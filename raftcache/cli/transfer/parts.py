@@ -56,9 +56,7 @@ def bytes_of(elements: list[Element]) -> int:
 
 
 def split_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
-    """Splits `elements` into non-empty lists that stay within `PART_ELEMENTS_MAX` and `PART_BYTES_MAX`. A larger
-    element gets a list of its own.
-    """
+    """Groups `elements` into non-empty lists within the limits of a part. A larger element gets a list of its own."""
     part: list[Element] = []
     size = 0
     for element in elements:

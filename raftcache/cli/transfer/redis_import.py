@@ -47,9 +47,7 @@ _HAS_FIELD_TTLS = "its fields have TTLs, which raftcache lacks; in Redis, HPERSI
 
 @dataclass(slots=True)
 class ImportCounts:
-    """The keys that one run of a Redis import has imported, skipped or had refused. A key that SCAN returns twice
-    counts twice.
-    """
+    """The numbers of keys in one run of an import, by outcome. A key that SCAN returns twice counts twice."""
 
     imported: int = 0
     expired: int = 0
@@ -98,10 +96,7 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
 
 
 def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
-    """Prints notes on what the import shortened or left out: long TTLs and other databases.
-
-    `others` maps each other database to its number of keys. It is None if Redis refused to tell.
-    """
+    """Prints notes on what the import shortened or left out. `others` comes from `RedisSource.other_databases`."""
     if copy.cut_ttls:
         note(f"shortened {plural(copy.cut_ttls, 'TTL')} to 100 years")
     if not source.can_watch:
@@ -114,9 +109,7 @@ def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[in
 
 
 def _report_result(counts: ImportCounts, others: dict[int, int] | None, namespace: str, output: str) -> None:
-    """Prints the summary of an import from Redis into `namespace`, in the format `output`. `others` has the number of
-    keys in each other Redis database, or is None if unknown.
-    """
+    """Prints the summary of an import. `others` comes from `RedisSource.other_databases`."""
     left = None if others is None else {str(number): str(size) for number, size in others.items()}
     text = (
         f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
@@ -203,9 +196,7 @@ class _RedisCopier:
         self._counts.imported += self._collections.written - written
 
     def _copy_collection(self, key: bytes, type_name: str) -> None:
-        """Reads one collection from Redis and writes it part by part. The copy gets the TTL that the key has in Redis
-        after its last part was read.
-        """
+        """Copies one collection part by part, with the TTL that it has in Redis after its last part was read."""
         first, ttl_ms = self._source.read([first_read(key, type_name), [b"PTTL", key]])
         whole = whole_collection(key, type_name, first)
         try:
@@ -234,9 +225,7 @@ class _RedisCopier:
         self._collections.abandon()
 
     def _note_losses(self, last: CollectionPart, ttl_ms: int) -> None:
-        """Counts how the copy of a collection differs from the original: a shortened TTL, consumer groups that were
-        left out, or a change while it was read. `last` is its last part, and `ttl_ms` its TTL in Redis.
-        """
+        """Counts how a copied collection differs from the original, given its last part and its TTL in Redis."""
         self.cut_ttls += ttl_ms > TTL_MS_MAX
         name = f"the {last.type} {last.key[:80]!r}"
         if last.changed:
@@ -245,9 +234,7 @@ class _RedisCopier:
             self._count_loss("groups", f"{name} is copied without its {plural(last.groups, 'consumer group')}")
 
     def _write_batch(self, batch: dict[bytes, Operation[PutResult]]) -> None:
-        """Writes a batch of puts, by key. An invalid key or value, or a key that the user may not write, is counted as
-        refused; any other error is raised.
-        """
+        """Writes a batch of puts. An invalid or forbidden one is counted as refused; any other error is raised."""
         for key, outcome in zip(batch, self._client.batch(list(batch.values())), strict=True):
             if isinstance(outcome, InvalidRequest | PermissionDenied):
                 self._refuse(key, str(outcome))

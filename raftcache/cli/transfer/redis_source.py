@@ -61,9 +61,7 @@ class RedisSource:
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def is_cluster_node(self, info: dict[str, str]) -> bool:
-        """Returns whether this Redis is part of a Redis Cluster. `info` has the fields of its INFO. If that is empty,
-        the method sends HELLO, which no ACL denies.
-        """
+        """Returns whether this is a Redis Cluster node. If `info` is empty it sends HELLO, which no ACL denies."""
         if info:
             return info.get("cluster_enabled") == "1"
         hello = self.try_call(b"HELLO", b"2")
@@ -128,16 +126,13 @@ class RedisSource:
         return [NO_TTL] * len(fields)
 
     def read(self, commands: list[list[bytes]]) -> list[Any]:
-        """Sends `commands` as one pipeline, and returns their replies.
-        An error reply is returned as a `ResponseError`.
-        """
+        """Sends `commands` as one pipeline, and returns their replies, with a `ResponseError` for each error."""
         self._send(commands)
         return [self._receive() for _ in commands]
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Starts watching `key`, and returns a function that tells whether the key has changed since. That function may
-        be called only once. If the user may not use WATCH and MULTI, it always returns False, and `can_watch` becomes
-        False.
+        """Implements `CollectionSource.watch`. If WATCH or MULTI is denied, it reports no change, and clears
+        `can_watch`.
         """
         # A refused EXEC ends an open MULTI too. An accepted one ends the watch of a key whose reading has failed.
         replies = self.read([[b"MULTI"], [b"EXEC"], [b"WATCH", key]]) if self.can_watch else []
