@@ -13,18 +13,14 @@ HOST_SECONDS = 3600.0
 
 
 def _require_host_placeholder(ctx: click.Context, parameter: click.Parameter, command: str | None) -> str | None:
-    """Validates the shell command of `--run`, and returns it. Raises: `BadParameter` if it lacks the placeholder
-    `{host}`.
-    """
+    """Returns the shell command of `--run`. Raises: `BadParameter` if it lacks `{host}`."""
     if command is not None and "{host}" not in command:
         raise click.BadParameter("it must contain {host}, as in 'ssh {host} sudo systemctl restart raftcache'")
     return command
 
 
 def _rolling_options(function: Decorated) -> Decorated:
-    """Adds the options that `upgrade` and `restart` share to a command: `--run`, `--force`, `--dry-run`, and those for
-    the cluster and the output format.
-    """
+    """Adds the options that `upgrade` and `restart` share."""
     run = click.option(
         "--run",
         "command",
@@ -95,9 +91,7 @@ def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, 
 
 
 def _with_host_timeout(target: Target) -> Target:
-    """Returns `target` with the long default time that a rolling restart waits for each host, unless the user gave
-    `--timeout`.
-    """
+    """Returns `target` with a timeout of `HOST_SECONDS`, unless the user gave `--timeout`."""
     return with_default_timeout(click.get_current_context(), target, HOST_SECONDS)
 
 

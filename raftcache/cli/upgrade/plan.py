@@ -39,14 +39,11 @@ class FinishRestart:
 
 
 class RollingPlan:
-    """Tracks which hosts have restarted during a rolling restart or upgrade, and decides the next step. A node without
-    a `host` label counts as its own host.
-    """
+    """Tracks which hosts have restarted, and decides the next step. A node without a `host` label is its own host."""
 
     def __init__(self, cluster: Cluster, release: str, *, force: bool = False) -> None:
-        """Begins to track a rolling restart or upgrade from the cluster's present status. `release` is the version that
-        all nodes should run; if it is empty, any restart counts. `force` lets hosts stop in spite of problems and
-        outages.
+        """`release` is the version that all nodes should run; if it is empty, any restart counts. `force` lets hosts
+        stop in spite of problems and outages.
         """
         self.cluster = cluster
         """The cluster's status at the latest poll."""
@@ -83,9 +80,7 @@ class RollingPlan:
         return RestartHost(host) if host else FinishRestart()
 
     def _update_done(self) -> None:
-        """Updates `done` from the latest status: a node is done once it runs the wanted release or, without one, has
-        restarted.
-        """
+        """Updates `done` from the latest status."""
         for node in self.cluster.nodes:
             if not self.release:
                 if self._has_restarted(node):
@@ -96,9 +91,7 @@ class RollingPlan:
                 self.done.discard(node.node)
 
     def _has_restarted(self, node: admin_pb2.Node) -> bool:
-        """Returns whether `node` reports another start time than when this rolling restart first saw it running. It
-        remembers that first time.
-        """
+        """Returns whether `node` reports another start time than the first one seen, which this method remembers."""
         first_ms = self._started_ms[node.node] = self._started_ms.get(node.node) or node.started_ms
         return node.started_ms not in (0, first_ms)
 

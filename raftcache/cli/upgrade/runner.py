@@ -29,9 +29,7 @@ from raftcache.feature_level import BASE, FIRST_RELEASES
 from raftcache.version import VERSION
 
 POLL_SECONDS = 0.5
-"""The time between two polls of the cluster. It is shorter than a restart, and longer than nodes take to reconnect to
-one that is back.
-"""
+"""The time between two polls: shorter than a restart, and longer than nodes take to reconnect after one."""
 CALL_SECONDS = 15.0
 """Timeout of one admin call across all endpoints. It allows for several elections."""
 STANDARD_ERROR = 2
@@ -99,9 +97,8 @@ class RollingRunner:
     """Runs one rolling restart or upgrade from start to end, following a `RollingPlan`."""
 
     def __init__(self, target: Target, plan: RollingPlan, *, command: str | None, raises_level: bool) -> None:
-        """Prepares a rolling restart that follows `plan`, with an admin client that may ask any node. `target.timeout`
-        applies to each host. `command` is the shell command that restarts a host, or None if the operator does it by
-        hand. `raises_level` says whether to enable the new release's features (raise the feature level) at the end.
+        """`target.timeout` applies to each host. `command` is the shell command that restarts a host, or None if the
+        operator does it by hand. `raises_level` says whether to raise the feature level at the end.
         """
         # The given endpoints will restart too, so use the addresses of all nodes.
         others = target.usable_addresses(node.client_address for node in plan.cluster.nodes)
@@ -146,9 +143,7 @@ class RollingRunner:
                 raise
 
     def _restart_hosts(self) -> str:
-        """Polls the cluster and takes each step until all hosts have restarted. Raises: `CliError` if no node restarts
-        within the timeout.
-        """
+        """Takes each step until all hosts have restarted. Raises: `CliError` if no node restarts within the timeout."""
         plan, clock = self._plan, SystemClock()
         done, since_ns = len(plan.done), clock.monotonic_ns()
         while True:
@@ -178,9 +173,7 @@ class RollingRunner:
         return self._plan.next_step(self._admin.call_with_retries(request))
 
     def _poll_and_record(self) -> WaitForCluster | RestartHost | FinishRestart:
-        """Polls the cluster for the next step of the rolling restart, and returns it after noting it in the job that
-        shows the progress in `raftcache jobs`.
-        """
+        """Polls for the next step, and returns it after recording it in the job."""
         if not self._job_id:
             # First, because the record knows which nodes an earlier run has restarted.
             self._record("its first step")
@@ -192,9 +185,7 @@ class RollingRunner:
         return step
 
     def _finish(self) -> str:
-        """Ends the rolling restart: enables the new release's features (raises the feature level) if that was
-        requested, marks its job in the cluster as finished, and returns the outcome as a sentence.
-        """
+        """Concludes the restart, marks its job as finished, and returns the outcome as a sentence."""
         try:
             outcome = self._conclude(dry_run=False)
         except PreconditionFailed as refusal:
@@ -204,9 +195,7 @@ class RollingRunner:
         return outcome
 
     def _conclude(self, *, dry_run: bool) -> str:
-        """Enables the new release's features (raises the feature level) if that was requested, and returns the sentence
-        that reports the end of the restart or upgrade. With `dry_run` it changes nothing.
-        """
+        """Raises the feature level if that was requested, and returns the outcome as a sentence."""
         release = self._plan.release
         if not release:
             return "all nodes have restarted"
@@ -219,9 +208,7 @@ class RollingRunner:
     def _record(
         self, words: str, state: "admin_pb2.RollingRestartState.ValueType" = admin_pb2.ROLLING_RESTART_STATE_RUNNING
     ) -> None:
-        """Creates or updates the job that records this rolling restart, with `words` as its note. It also learns which
-        nodes an earlier run has restarted.
-        """
+        """Creates or updates the job, with `words` as its note, and learns which nodes an earlier run has restarted."""
         plan = self._plan
         request = admin_pb2.RecordRollingRestartRequest(
             runner=self._runner_id,
@@ -246,9 +233,7 @@ class RollingRunner:
         self._last_commanded_host = host
 
     def _describe_step(self, step: WaitForCluster | RestartHost) -> str:
-        """Returns the progress line for a step of the rolling restart: what it waits for, or what must be done to a
-        host now.
-        """
+        """Returns the progress line for a step."""
         if isinstance(step, WaitForCluster):
             return f"wait: {step.reason}"
         if step.host == self._last_commanded_host:
@@ -262,9 +247,7 @@ class RollingRunner:
         return f"stop {host}, install {release}, start it" if release else f"restart {host}"
 
     def _print_progress(self, words: str) -> None:
-        """Prints `words` to standard error behind the count of finished hosts, as in `[1/3]`, unless they repeat the
-        last message.
-        """
+        """Prints `words` after the count of finished hosts, as in `[1/3]`, unless they repeat the last message."""
         if words != self._last_message:
             self._last_message, hosts = words, len(self._plan.hosts())
             note(f"[{hosts - len(self._plan.pending_hosts())}/{hosts}] {words}")
