@@ -146,16 +146,14 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
 
 
 def _text_of(secret: Secret) -> str:
-    """Returns a password or token as a string. If `secret` is a function, such as one that reads a file, it is called.
-    Bytes that are not UTF-8 are decoded with the error handler "surrogateescape", so that none is lost.
-    """
+    """Returns the current value of a secret as text. Bytes that are not UTF-8 become surrogates, so none is lost."""
     value = secret() if callable(secret) else secret
     return value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
 
 
 def _revoke(profile: Profile, timeout: float) -> CliError | None:
-    """Revokes the token of `profile` if `raftcache auth login` has created it. Returns an error to report if the token may
-    still be valid, and otherwise None. `timeout` is in seconds.
+    """Revokes the profile's token within `timeout` seconds, if `login` has created it. Returns an error to report if
+    the token may still be valid.
     """
     if not profile.token_id:
         return None

@@ -89,24 +89,17 @@ SUBCOMMANDS: dict[str, tuple[str, ...]] = {
 """The commands of a group that are defined outside the group's own module."""
 
 OUTPUT_ERRNOS = {errno.EBADF, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.ENOSPC}
-"""The errno values with which a write to standard output fails. A broken pipe is left to click, which ends the command
-silently.
-"""
+"""The errno values of a failed write to standard output. A broken pipe is left to click, which exits silently."""
 
 
 class RootGroup(click.Group):
-    """The click group behind `raftcache`. It imports subcommands on demand, suggests names for typos, and turns errors
-    into exit codes.
-    """
+    """The root command. It imports subcommands on demand, suggests names for typos, and maps errors to exit codes."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Returns the names of all subcommands in the order of `--help`, without importing them."""
         return [name for commands in COMMANDS.values() for name in commands]
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem[str]]":
-        """Returns the subcommands that begin with `incomplete`, without importing them, or else click's completions of
-        options.
-        """
+        """Completes subcommands without importing them, or else options."""
         from click.shell_completion import CompletionItem
 
         abouts = {name: about for commands in COMMANDS.values() for name, (_, about) in commands.items()}
@@ -114,7 +107,6 @@ class RootGroup(click.Group):
         return found or click.Command.shell_complete(self, ctx, incomplete)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Imports and returns the subcommand `cmd_name`, or returns None if there is no such command."""
         for commands in COMMANDS.values():
             if cmd_name in commands:
                 command = _import_command(commands[cmd_name][0])
@@ -136,9 +128,7 @@ class RootGroup(click.Group):
         formatter.write("Examples: `raftcache help COMMAND`. Exit codes: `raftcache help command-line`.\n")
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **options: Any) -> Any:
-        """Runs the command line with gRPC's own logging turned off. If standard output cannot be written, it exits with
-        a message instead of a traceback.
-        """
+        """Runs the command line. Unwritable standard output ends it with a message instead of a traceback."""
         # gRPC reads this when it is first imported. Its own log lines, one for each failed handshake, would mix with a
         # command's output and a node's JSON log.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
@@ -156,9 +146,7 @@ class RootGroup(click.Group):
             sys.exit(ExitCode.FAILURE)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parses the command line, after refusing arguments that are not UTF-8 and moving shared options, such as
-        `--endpoints`, behind the subcommand's name.
-        """
+        """Refuses arguments that are not UTF-8, and accepts shared options before the subcommand's name."""
         for number, argument in enumerate(args, 1):
             _require_text(ctx, number, argument)
         return super().parse_args(ctx, self._move_shared_options(ctx, args))
@@ -188,9 +176,7 @@ class RootGroup(click.Group):
         return [*path, *(word for option in shared for word in option), *rest] if path else rest
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Runs the subcommand, and turns its errors, a missing optional package and Ctrl-C into a message and an exit
-        code.
-        """
+        """Runs the subcommand. Errors, a missing optional package and Ctrl-C become a message and an exit code."""
         ctx.color = colour_choice()
         try:
             return super().invoke(ctx)

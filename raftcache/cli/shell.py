@@ -72,9 +72,7 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
 
 
 def _close_clients() -> None:
-    """Closes the cluster connections that `raftcache shell`, the interactive mode, has reused between its commands.
-    Later commands open and close their own.
-    """
+    """Closes the clients that the shell has reused between its commands, and forgets the typed passwords."""
     connect.close_shell_clients()
     connect.shell_clients = targets.typed_passwords = None
 
@@ -182,9 +180,7 @@ def _set_up_readline(history: Path, options: list[str]) -> None:
 
 
 def completions(before: str, text: str, options: list[str]) -> list[str]:
-    """Returns the completions of `text`, the last word of a line that begins with `before`. They come from click's
-    shell completion.
-    """
+    """Returns the completions of `text`, the last word of a line that begins with `before`."""
     from click.shell_completion import ShellComplete
 
     from raftcache.cli.main import main

@@ -26,9 +26,7 @@ NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
 def colour_choice() -> bool | None:
-    """Returns whether the environment asks for colour (FORCE_COLOR) or forbids it (NO_COLOR, TERM=dumb). None means
-    that only a terminal gets colour.
-    """
+    """Returns whether the environment forces colour on or off. None means that only a terminal gets colour."""
     if os.environ.get("NO_COLOR"):
         return False
     if os.environ.get("FORCE_COLOR", "") not in ("", "0"):
@@ -115,9 +113,7 @@ def table(
 
 
 def _row_text(cells: dict[str, str], widths: dict[str, int], right: Sequence[str]) -> str:
-    """Returns one row of a table, given its cells and the columns' widths by heading. `right` names the columns that
-    are aligned to the right. A cell that is too wide takes several lines, and loses its style.
-    """
+    """Returns one row of a table. A cell that is too wide takes several lines, and loses its style."""
     columns = [
         [cells[name]] if visible_length(cells[name]) <= width else _break_lines(click.unstyle(cells[name]), width)
         for name, width in widths.items()
