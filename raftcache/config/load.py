@@ -142,9 +142,7 @@ def as_environment(config: Config) -> dict[str, str]:
 
 
 def parse_assignment(text: str) -> tuple[str, str]:
-    """Splits an argument of `--set`, such as `limits.value_bytes_max=2MiB`, into the setting's name and the value's
-    text. Raises: `ConfigError`.
-    """
+    """Splits `section.key=value`, an argument of `--set`, at its equals sign. Raises: `ConfigError`."""
     path, equals, value = text.partition("=")
     if equals and (hint := _suggest_section(path)):
         raise ConfigError(f"{text!r} names no section{hint}", metadata={"path": path})
@@ -193,9 +191,7 @@ def _field(section: str, key: str) -> "Field[object]":
 
 
 def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
-    """Returns the unparsed settings of a TOML file by (section, key). Raises: `ConfigError` for an unreadable file or
-    an unknown name.
-    """
+    """Returns the settings in a TOML file. Raises: `ConfigError` for an unreadable file or an unknown name."""
     try:
         with path.open("rb") as file:
             document = tomllib.load(file)
@@ -218,9 +214,7 @@ def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
 
 
 def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSetting]:
-    """Returns the unparsed settings of the `RAFTCACHE_SECTION__KEY` variables by (section, key). Raises: `ConfigError`
-    for an unknown name.
-    """
+    """Returns the settings in the environment. Raises: `ConfigError` for an unknown name."""
     found = {}
     for name, raw in sorted(environ.items()):
         if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
@@ -234,9 +228,7 @@ def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSe
 
 
 def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting]:
-    """Returns the unparsed settings of the command line by (section, key). Raises: `ConfigError` for an unknown
-    name.
-    """
+    """Returns the settings on the command line. Raises: `ConfigError` for an unknown name."""
     found = {}
     for path, raw in flags.items():
         section, _, key = path.partition(".")
@@ -259,9 +251,7 @@ def _require_section(section: str, *, where: str) -> None:
 
 
 def _require_key(section: str, key: str, *, where: str) -> None:
-    """Raises a `ConfigError` with a suggestion if the section has no setting of this name. `where` describes the
-    source.
-    """
+    """Raises a `ConfigError` with a suggestion if there is no such setting. `where` describes the source."""
     if key in section_fields(section):
         return
     path = f"{section}.{key}"
@@ -282,17 +272,13 @@ def _suggest_section(key: str) -> str:
 
 
 def _suggest_similar(word: str, known: Iterable[str], *, similarity_min: float = 0.6) -> str:
-    """Returns the hint "; did you mean ...?" with the name in `known` that is closest to `word`, or "" if none
-    reaches `similarity_min`, on a scale from 0 to 1.
-    """
+    """Returns "; did you mean ...?" for the closest `known` name, or "" if none reaches `similarity_min` (0 to 1)."""
     matches = difflib.get_close_matches(word, list(known), n=1, cutoff=similarity_min)
     return f"; did you mean {matches[0]}?" if matches else ""
 
 
 def _error(path: str, where: str, problem: str) -> ConfigError:
-    """Returns a `ConfigError` that says what the `problem` with the setting `path` is, and `where` its value came from,
-    such as a file or an environment variable.
-    """
+    """Returns the error for a `problem` with the setting `path`. `where` describes the source."""
     return ConfigError(f"{path} ({where}): {problem}", metadata={"path": path, "where": where})
 
 
@@ -404,9 +390,7 @@ def _check_range(setting: Setting, number: int) -> int:
 
 
 def _parse_ratio(setting: Setting, raw: object) -> float:
-    """Converts the raw value of a fractional setting, a number or its text, to a float. Raises: `ValueError` if it is
-    no number or out of the setting's range.
-    """
+    """Parses a number or its text into a float. Raises: `ValueError` if it is no number or out of range."""
     if isinstance(raw, bool) or not isinstance(raw, int | float | str):
         raise ValueError("is not a number; write 0.01")
     try:
@@ -420,9 +404,7 @@ def _parse_ratio(setting: Setting, raw: object) -> float:
 
 
 def _parse_flag(raw: object) -> bool:
-    """Converts the raw value of a boolean setting to a bool. It accepts true/false, 1/0, yes/no and on/off as text.
-    Raises: `ValueError` otherwise.
-    """
+    """Parses a boolean, or one of the words in `_TRUE` and `_FALSE`. Raises: `ValueError`."""
     if isinstance(raw, bool):
         return raw
     if isinstance(raw, str) and raw.lower() in _TRUE:

@@ -24,18 +24,14 @@ the node is not busy with checkpoints.
 
 @dataclass(frozen=True, slots=True)
 class HostedNode:
-    """One of several nodes (server processes) that run on one machine. It derives the node's own settings from the
-    machine's settings and the node's number, counted from 1.
-    """
+    """One of the nodes of a host that runs several."""
 
     host: Config
     """The settings of the whole host, with its name, `host` label, memory limit and number of processes filled in."""
     number: int
 
     def config(self) -> Config:
-        """Returns this node's settings: its own name, data directory and ports, and its share of the host's memory and
-        disk.
-        """
+        """Returns this node's settings: its own name, directory and ports, and its share of memory and disk."""
         node, limits, count = self.host.node, self.host.limits, int(self.host.node.processes)
         return replace(
             self.host,
@@ -65,8 +61,7 @@ def hosted_nodes(host: Config) -> list[HostedNode]:
 
 
 def node_addresses(listen: ListenSection, number: int) -> ListenSection:
-    """Returns the listen addresses of the host's node `number`: the host's ports plus `number` times
-    `listen.port_step`.
+    """Returns the listen addresses of node `number`: the host's ports plus `number` times `listen.port_step`.
 
     Node 1 keeps the host's peer port. No node has a `listen.redis` port of its own.
     """
@@ -110,11 +105,7 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
 
 
 def _storage_per_node(storage: StorageSection, count: int) -> StorageSection:
-    """Returns the storage settings of one of `count` nodes that share a disk.
-
-    Each gets a part of the limit on the log's size and of the rate at which files are checked for damage, and must
-    leave more disk space free.
-    """
+    """Returns the storage settings of one of `count` nodes that share a disk, its log limit and its scrub rate."""
     log_bytes_min = max(LOG_SEGMENTS_MIN * storage.segment_bytes, storage.log_bytes_per_checkpoint)
     # All nodes see the same free space, and each needs a reserve in it for its own log.
     reserves = count * min(storage.disk_free_bytes_min, StorageSection().disk_free_bytes_min)

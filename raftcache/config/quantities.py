@@ -39,18 +39,14 @@ DURATION_EXAMPLES = '"150ms", "2s", "300us"'
 
 
 def parse_size(text: str) -> int:
-    """Parses a size such as `64MiB` into bytes. Raises: `ValueError` if `text` lacks a unit, or is no whole number
-    of bytes.
-    """
+    """Parses a size into bytes. Raises: `ValueError` if it lacks a unit, or is no whole number of bytes."""
     if (match := _QUANTITY.fullmatch(text.strip())) and not match[2] and float(match[1]):
         raise ValueError(f"needs a unit: write {match[1]}B for bytes, or use KiB, MiB, GiB or TiB")
     return _parse(text, _SIZES, bare="b", unit="bytes", examples=SIZE_EXAMPLES)
 
 
 def parse_duration(text: str, *, unit: str) -> int:
-    """Parses a duration such as `2s` into a number of `unit` (`ms` or `us`). Raises: `ValueError` if it is not a whole
-    number of that unit.
-    """
+    """Parses a duration into `unit` (`ms` or `us`). Raises: `ValueError` if it is no whole number of that unit."""
     scale_us = _DURATIONS_US[unit]
     units = {name: Fraction(us, scale_us) for name, us in _DURATIONS_US.items()}
     return _parse(text, units, bare=unit, unit=unit, examples=DURATION_EXAMPLES)

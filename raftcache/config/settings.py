@@ -135,9 +135,7 @@ def _count(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
 
 
 def _count_or_auto(lo: int, hi: int, *, description: str = "") -> dict[str, Setting]:
-    """Describes a setting that is `auto`, or an integer from `lo` to `hi` inclusive, kept as
-    text.
-    """
+    """Describes a setting that is `auto`, or an integer from `lo` to `hi` inclusive, kept as text."""
     return {_KEY: Setting(SettingType.COUNT_OR_AUTO, description, lo, hi)}
 
 

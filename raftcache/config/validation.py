@@ -37,9 +37,7 @@ other buffers each take a quarter of the memory.
 
 @dataclass(frozen=True, slots=True)
 class ConfigViolation:
-    """An inconsistency in a node's configuration, such as one limit being too small for another. `path` names the
-    setting to change first, and `problem` is the message.
-    """
+    """A broken rule between settings. `path` names the setting to change first."""
 
     path: str
     problem: str
@@ -79,9 +77,7 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
 
 
 def minimum_of(config: Config, path: str) -> int:
-    """Returns the least value that the size limit `path`, such as `limits.frame_bytes_max`, must have for the data that
-    the other limits of `config` admit.
-    """
+    """Returns the least value that the other limits require of the size limit `path`."""
     return max(
         least for name, _, least, _ in (*_limit_requirements(config), *_capacity_requirements(config)) if name == path
     )
@@ -114,9 +110,7 @@ def _check_sizes(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
-    """Returns `(setting, its value, its minimum, the reason)` for each size limit on requests and responses that must
-    be large enough for another one. For example, a batch must hold the largest value.
-    """
+    """Returns the lower bounds on the size limits of requests and responses."""
     limits, raft = config.limits, config.raft
     record = limits.key_bytes_max + limits.value_bytes_max
     return (
@@ -176,9 +170,7 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
 
 
 def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
-    """Returns `(setting, its value, its minimum, the reason)` for the sizes of memory, log, LMDB map and Raft's
-    buffers, whose minimums follow from other settings.
-    """
+    """Returns the lower bounds on the sizes of memory, the log, shards and Raft's buffers."""
     limits, raft, storage = config.limits, config.raft, config.storage
     memtables = MEMTABLES_PER_MEMORY_MIN * storage.memtable_bytes
     return (
@@ -307,9 +299,7 @@ def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each port beyond loopback that lacks TLS or would serve clients without authenticating
-    them, unless `tls.insecure` allows that.
-    """
+    """Yields a violation for each port beyond loopback without TLS or sign-in, unless `tls.insecure` allows that."""
     tls, auth = config.tls, config.auth
     for port in PORTS:
         address, own = getattr(config.listen, port), tls_of(tls, port)
