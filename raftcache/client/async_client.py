@@ -162,19 +162,16 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         await self.close()
 
     def _current_driver(self) -> AsyncDriver:
-        """Returns the driver (the object that holds the client's connections and performs its I/O) for the running
-        event loop and this process. It creates one on first use, after a fork, and on a new loop.
-        """
+        """Returns the driver for the running event loop and this process, and creates it if necessary."""
         driver, loop = self._driver, asyncio.get_running_loop()
         if driver is None or driver.loop is not loop or driver.process_id != os.getpid():
             driver = self._driver = self._replace_driver(driver, loop)
         return driver
 
     def _replace_driver(self, driver: AsyncDriver | None, loop: asyncio.AbstractEventLoop) -> AsyncDriver:
-        """Returns a new driver (the object that holds the client's connections and performs its I/O) for `loop` in this
-        process. The old `driver` is None, or is unusable because it belongs to another loop or the parent process.
+        """Returns a new driver for `loop`, and abandons the old `driver`, if there is one.
 
-        Raises: `ClientClosed`; `RuntimeError` if the other loop is still running.
+        Raises: `ClientClosed`; `RuntimeError` if the old driver's loop is still running.
         """
         if self._closed:
             raise ClientClosed("the client is closed")

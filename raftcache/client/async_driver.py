@@ -39,9 +39,7 @@ LINGER_SECONDS = 1.0
 
 
 class AsyncDriver:
-    """Runs flows, the generators that hold the client's logic, by performing their I/O steps in the caller's task. It
-    belongs to one process and one event loop.
-    """
+    """Runs flows in the caller's task. It belongs to one process and one event loop."""
 
     def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop, cluster: str = "") -> None:
         self.core = new_core(options, asyncio.Event, cluster)
@@ -54,11 +52,7 @@ class AsyncDriver:
         self._closing: asyncio.Task[None] | None = None
 
     async def run(self, flow: Flow[T]) -> T:
-        """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
-        and returns its result or raises its error.
-
-        Cancelling it leaves the outcome of a write unknown.
-        """
+        """Runs `flow` and returns its result. Cancelling it leaves the outcome of a write unknown."""
         outcome: Any = None
         call = self.transport.call
         try:
@@ -80,8 +74,8 @@ class AsyncDriver:
         return self.run(run_operation(self.core, operation, timeout, consistency))
 
     async def close(self) -> None:
-        """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
-        which ends the calls in flight. Background refreshes get some time to finish first. It may be called again.
+        """Closes the idle sessions and all connections, which ends the calls in flight. Background refreshes get some
+        time to finish first. It may be called again.
         """
         if self._closing is None:
             self._closing = self.loop.create_task(self._close(), name="raftcache-close")
@@ -148,11 +142,7 @@ class AsyncDriver:
                 checker.cancel()
 
     def _start_checker(self, call: ClientCall, scope: asyncio.Timeout, checkers: "list[asyncio.Task[None]]") -> None:
-        """Starts a task that periodically asks, by `call.recheck`, whether a slow write is still worth waiting for.
-        Once the shard's leader has changed, it expires the timeout `scope` in which the write waits.
-
-        The task is appended to `checkers`, so that the caller can cancel it.
-        """
+        """Adds to `checkers` a task that expires `scope` once `call.recheck` finds that the leader has changed."""
 
         async def check() -> None:
             assert call.recheck is not None

@@ -43,14 +43,11 @@ _HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raft
 
 
 class _MisuseGuard:
-    """A base class that gives a helpful error when a user mistakes a context manager for the lock or lease that its
-    `with` block yields.
-    """
+    """Gives a helpful error to a user who mistakes a context manager for the lock or lease that it yields."""
 
     _STATEMENT = "with"
 
     def __repr__(self) -> str:
-        """Returns a hint that this object is not the lock or lease itself, and must be used in a `with` statement."""
         return f"<{type(self).__name__}: write `{self._STATEMENT} ... as held:`, and use `held`>"
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept every attribute.
@@ -194,10 +191,7 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
 
     @asynccontextmanager
     async def _hold(self, *, ensure: bool) -> AsyncIterator[Held]:
-        """Acquires a new lease or lock, renews it during an `async with` block, and releases it afterwards.
-
-        With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
-        """
+        """Holds a new lease or lock during an `async with` block. See `LeaseContext._hold`."""
         driver = self._get_driver()
         held = self._new_lease(driver.core, asyncio.Event())
         try:
@@ -219,9 +213,7 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
 
 @dataclass(slots=True, eq=False)
 class _WithBlock(Generic[T]):
-    """The record of one `with` block that holds a lock or lease: the context manager that will release it, and the
-    stack frame and thread or task that entered the block.
-    """
+    """An open `with` block: the context manager that ends it, and the frame and thread or task that entered it."""
 
     manager: T
     frame: FrameType
@@ -229,21 +221,17 @@ class _WithBlock(Generic[T]):
 
 
 class _OpenBlocks(Generic[T]):
-    """Matches each `__exit__` of a shared lock or lease context manager with its `__enter__`, by tracking the `with`
-    blocks that were entered and not yet left.
+    """Matches each `__exit__` of a shared context manager with its `__enter__`, which Python does not do.
 
-    Python does not tell `__exit__` which `__enter__` it belongs to. A `with` statement calls both from one stack frame,
-    even in a generator that moves between threads. `ExitStack` calls them from different frames, but in one thread or
-    task.
+    A `with` statement calls both from one stack frame, even in a generator that moves between threads. `ExitStack`
+    calls them from different frames, but in one thread or task.
     """
 
     def __init__(self) -> None:
         self._blocks: list[_WithBlock[T]] = []
 
     def add(self, manager: T, frame: FrameType, owner: object) -> None:
-        """Records that a `with` block was entered, from the stack frame `frame` in the thread or task `owner`.
-        `manager` is the context manager that must be called to leave it.
-        """
+        """Records that the thread or task `owner` has entered a block from `frame`."""
         self._blocks.append(_WithBlock(manager, frame, owner))
 
     def take(self, frame: FrameType, owner: object) -> T:
@@ -262,8 +250,7 @@ class _OpenBlocks(Generic[T]):
 
 @contextmanager
 def _forbid_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
-    """A context manager around the acquisition of the lock `wanted` that prevents a self-deadlock. Afterwards it
-    records the lock as held by the thread or task `owner`.
+    """Surrounds the acquisition of `wanted`, and then records it as held by the thread or task `owner`.
 
     Raises: `LockHeld` if `owner` holds that lock already, because it would wait for itself.
     """

@@ -61,9 +61,7 @@ class Pipeline(PipelineMethods):
         self._trace = _PipelineTrace(driver.core)
         lock = threading.RLock()
         self._changed = threading.Condition(lock)
-        """Guards the pipeline's state. It is notified when operations have completed, so that the window may have
-        space.
-        """
+        """Guards the pipeline's state, and is notified when the window may have space."""
         self._work_available = threading.Condition(lock)
         """Notified when there is something to send, or the pipeline is finished."""
         self._state: PipelineState[Future[Any]] | None = None
@@ -129,8 +127,7 @@ class Pipeline(PipelineMethods):
             _avoid_endpoint_if_failing(self._driver.core, state)
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
-        """Queues an operation for sending, and returns the future of its result. It blocks while too many operations
-        are unfinished.
+        """Queues an operation and returns its future. It blocks while the window is full.
 
         Raises: `ClientClosed` if the pipeline is not open; `Unavailable` if its stream is broken.
         """
@@ -159,9 +156,7 @@ class Pipeline(PipelineMethods):
                 return
 
     def _read(self, state: "PipelineState[Future[Any]]") -> None:
-        """Receives responses in the reading thread and completes their futures, until the stream ends or a response is
-        overdue.
-        """
+        """Completes futures in the reading thread, until the stream ends or a response is overdue."""
         failure: CallFailure | None = response_lost(state.endpoint, "the pipeline was ended")
         try:
             while (response := self._next_response(state)) is not None:
@@ -176,9 +171,7 @@ class Pipeline(PipelineMethods):
             self._settle(state, settled)
 
     def _next_response(self, state: "PipelineState[Future[Any]]") -> PipelineResponse | None:
-        """Blocks until the next response arrives and returns it, or None if the stream has ended. It cancels the stream
-        if a response is overdue.
-        """
+        """Waits for the next response, or returns None at the stream's end. An overdue response cancels the stream."""
         while True:
             with self._changed:
                 seconds = state.expires_in()
@@ -189,9 +182,7 @@ class Pipeline(PipelineMethods):
                     self._stream.cancel("no response in time")
 
     def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[OperationOutcome[Future[Any]]]") -> None:
-        """Completes the futures of finished operations, and then wakes the callers that are blocked because too many
-        operations were unfinished.
-        """
+        """Completes the futures of finished operations, and then wakes the callers that wait for the window."""
         self._trace.on_settled(settled)
         for one in settled:
             one.apply()
@@ -280,8 +271,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         _avoid_endpoint_if_failing(self._driver.core, self._pump.state)
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
-        """Queues an operation for sending, and returns the future of its result. It waits while too many operations are
-        unfinished.
+        """Queues an operation and returns its future. It waits while the window is full.
 
         Raises: `ClientClosed` if the pipeline is not open; `Unavailable` if its stream is broken.
         """
@@ -297,9 +287,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         return future
 
     def _on_settled(self, settled: list[OperationOutcome[asyncio.Future[Any]]]) -> None:
-        """Completes the futures of finished operations, and wakes the callers that wait because too many operations
-        were unfinished.
-        """
+        """Completes the futures of finished operations, and wakes the callers that wait for the window."""
         assert self._pump is not None
         self._trace.on_settled(settled)
         for one in settled:
@@ -405,9 +393,7 @@ class _StreamPump(Generic[F]):
         stream.cancel("no response in time")
 
     async def _wait_for_work(self) -> None:
-        """Waits until the pipeline has something to send or is finished. Raises: `TimeoutError` if a response is
-        overdue.
-        """
+        """Waits for something to send, or for the pipeline's end. Raises: `TimeoutError` if a response is overdue."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self.state.expires_in()):
                 await self.work_available.wait()

@@ -32,9 +32,7 @@ CANCEL_SECONDS = 1.0
 
 
 class RefreshThreads:
-    """Runs the background refreshes of a `Client` in daemon threads, which are greenlets under gevent. It is
-    thread-safe.
-    """
+    """Runs the refreshes of a `Client` in daemon threads, which are greenlets under gevent. It is thread-safe."""
 
     def __init__(self) -> None:
         self._process_id = os.getpid()

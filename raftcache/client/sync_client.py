@@ -174,24 +174,17 @@ class Client(SyncMethods, ConfiguredClient):
         return map(driver.run, calls.scan(driver.core, prefix=prefix))
 
     def _init_state(self) -> None:
-        """Finishes the construction of the client by creating its driver (the object that holds its connections and
-        performs its I/O). Nothing is connected yet.
-        """
         self._driver = self._new_driver()
         self._lock = threading.Lock()
         self._closed = False
 
     def _current_driver(self) -> SyncDriver:
-        """Returns the driver (the object that holds the client's connections and performs its I/O) of this process.
-        After a fork it creates a new one.
-        """
+        """Returns the driver of this process. After a fork it creates a new one."""
         driver = self._driver
         return driver if driver.process_id == os.getpid() else self._after_fork()
 
     def _after_fork(self) -> SyncDriver:
-        """Gives the client its own connections and write sessions in a forked child, which must not use the parent's.
-        Returns the new driver, the object that holds them.
-        """
+        """Returns a new driver for a forked child, which must not use the parent's connections and sessions."""
         with self._lock:
             if self._closed:
                 raise ClientClosed("the client is closed")
@@ -201,7 +194,5 @@ class Client(SyncMethods, ConfiguredClient):
             return self._driver
 
     def _new_driver(self, cluster: str = "") -> SyncDriver:
-        """Returns a new driver (the object that holds the client's connections and performs its I/O). `cluster` is the
-        id of the cluster that the nodes must belong to, or empty if that is not known yet.
-        """
+        """Returns a new driver. `cluster` is the cluster's id, or empty if that is not known yet."""
         return SyncDriver(self._options, cluster, BlockingTransport(self._options))

@@ -27,9 +27,7 @@ T = TypeVar("T")
 
 
 def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str) -> ClientCore:
-    """Creates the state that all calls of one client in one process share. `new_waiter` creates an event to wait on,
-    and `cluster` is the cluster's id, or empty if it is unknown.
-    """
+    """Returns a new `ClientCore`. `new_waiter` creates an event; `cluster` is the cluster's id, or empty if unknown."""
     sessions = WriteSessions(new_waiter) if options.sessions else None
     # A random seed, so that clients that start together do not retry together.
     core = ClientCore(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
@@ -42,9 +40,7 @@ def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str
 
 
 class SyncMessageStream(Generic[Request, Response]):
-    """A blocking bidirectional stream of protobuf messages, which it encodes and parses on top of a
-    `BlockingStream`.
-    """
+    """A bidirectional stream of protobuf messages on top of a `BlockingStream`."""
 
     def __init__(self, stream: BlockingStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
@@ -78,10 +74,7 @@ class SyncMessageStream(Generic[Request, Response]):
 
 
 class SyncDriver:
-    """Runs flows, the generators that hold the client's logic, by performing their I/O steps in the caller's thread.
-
-    It is thread-safe, and belongs to one process: a forked child creates its own.
-    """
+    """Runs flows in the caller's thread. It is thread-safe, and belongs to one process."""
 
     def __init__(self, options: ClientOptions, cluster: str, transport: BlockingTransport) -> None:
         self.core = new_core(options, Event, cluster)
@@ -90,9 +83,7 @@ class SyncDriver:
         self.refreshes = RefreshThreads()
 
     def run(self, flow: Flow[T]) -> T:
-        """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
-        and returns its result or raises its error.
-        """
+        """Runs `flow`, and returns its result or raises its error."""
         outcome: Any = None
         call = self.transport.call
         try:
@@ -116,15 +107,13 @@ class SyncDriver:
     def open_stream(
         self, endpoint: str, method: StreamMethod[Request, Response]
     ) -> SyncMessageStream[Request, Response]:
-        """Opens a bidirectional stream of `method` to `endpoint`, without blocking. Raises: `ConfigError`,
-        `ClientClosed`.
-        """
+        """Opens a bidirectional stream without blocking. Raises: `ConfigError`, `ClientClosed`."""
         cluster, authorization = self.core.routes.cluster, self.core.authorization.current()
         return SyncMessageStream(self.transport.open_stream(endpoint, method.path, cluster, authorization), method)
 
     def close(self) -> None:
-        """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
-        which ends the calls in flight. Background refreshes get some time to finish first. It may be called again.
+        """Closes the idle sessions and all connections, which ends the calls in flight. Background refreshes get some
+        time to finish first. It may be called again.
         """
         self.refreshes.close()
         core = self.core

@@ -82,9 +82,7 @@ def watch_request(
 
 
 class _EventBuffer:
-    """The base of both watch classes. It buffers the received events, and tracks how many of them the user has
-    taken.
-    """
+    """The base of both watch classes. It buffers the received events, and tracks how many the user has taken."""
 
     def __init__(self, core: ClientCore, create: watch_pb2.WatchCreate, timeout: float) -> None:
         create.namespace = core.options.namespace
@@ -123,9 +121,7 @@ class _EventBuffer:
         return self._taken == len(self._events)
 
     def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
-        """Replaces the watch's buffered events with those of newly received `responses`, and remembers the position
-        from which a new watch would resume after them.
-        """
+        """Replaces the buffered events with those of `responses`, and advances the positions."""
         self._events = [_parse_event(event, response.shard) for response in responses for event in response.events]
         self._taken, self._before, self._after = 0, self._after, responses[-1].position
         self._entered = True
@@ -213,9 +209,7 @@ class Watch(_EventBuffer):
         return self._take()
 
     def _read(self, until: float = math.inf) -> None:
-        """Blocks until more responses arrive, and buffers their events. Raises: `TimeoutError` at the monotonic time
-        `until`, in seconds.
-        """
+        """Waits for responses and buffers their events. Raises: `TimeoutError` at `until`, in monotonic seconds."""
         self._fill(self._stream.read(self._driver, until))
 
 

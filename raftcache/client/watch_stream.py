@@ -38,9 +38,7 @@ RETRY_SECONDS: Final = 0.1
 
 
 class _ResumeState:
-    """The reconnection logic that the blocking and the asyncio watch share. It decides which responses reach the user,
-    and when and where a failed stream is opened again so that no event is lost or repeated.
-    """
+    """Decides for both kinds of watch which responses reach the user, and when and where a stream is reopened."""
 
     def __init__(self, core: ClientCore, create: WatchCreate, timeout: float) -> None:
         self._core = core
@@ -77,26 +75,19 @@ class _ResumeState:
             raise ClientClosed("the watch or its client is closed")
 
     def _choose_endpoint(self) -> str:
-        """Picks the node for the watch's next stream, avoiding those that failed recently. It remembers and returns its
-        address.
-        """
+        """Picks, remembers and returns the address for the next stream."""
         self._endpoint = self._core.routes.endpoint_for(NO_SHARD, stale=True, now_ns=self._core.clock.monotonic_ns())
         return self._endpoint
 
     def _on_waited(self, began: float) -> None:
-        """Adds the seconds since `began`, which were spent waiting for a response, to the two counters that decide when
-        the watch's stream counts as dead and when the watch gives up.
-        """
+        """Counts the wait since `began` towards the limit on silence and the watch's timeout."""
         waited = self._now() - began
         self._silent_seconds += waited
         self._failing_seconds += waited
 
     def _on_response(self, response: WatchResponse | None, ended_by: CallFailure | None) -> list[WatchResponse]:
-        """Processes the next response of the watch's stream. `response` is None if the stream has ended, and `ended_by`
-        then says why; a reconnect is then prepared.
-
-        A node may split a large response into fragments. Returns all of them once the last has arrived, and otherwise
-        an empty list.
+        """Returns all fragments of a response once the last has arrived, and otherwise an empty list. `response` is
+        None if the stream has ended, and `ended_by` then says why.
         """
         self._silent_seconds = 0.0
         if response is None:
@@ -117,9 +108,7 @@ class _ResumeState:
         return []
 
     def _on_silence(self) -> None:
-        """Drops the watch's stream as dead and prepares a reconnect, because not even the empty response that the node
-        sends every second has arrived.
-        """
+        """Drops a stream that has stopped sending progress marks, and prepares a new one."""
         self._recover(response_lost(self._endpoint, "the watch has fallen silent"))
 
     def _recover(self, failure: CallFailure) -> None:
@@ -147,9 +136,7 @@ class _ResumeState:
         self._retry_at = self._now() + RETRY_SECONDS
 
     def _drop(self) -> None:
-        """Cancels the watch's current stream, if any, and discards the parts of an incomplete response that were
-        received on it.
-        """
+        """Cancels the current stream, if any, and discards the fragments of an incomplete response."""
         cancel, self._cancel, self._fragments = self._cancel, None, []
         if cancel is not None:
             cancel("the watch has left this stream")
@@ -159,8 +146,7 @@ class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
     async def read(self, channels: Http2Channels) -> list[WatchResponse]:
-        """Waits for the watch's next complete response, reconnecting as necessary, and returns it as the list of
-        fragments in which it came.
+        """Waits for the next complete response, reconnecting as necessary, and returns its fragments.
 
         Raises: `Compacted`, `Unavailable`, `ClientClosed`, or the error with which the node refused the watch.
         """
@@ -190,9 +176,7 @@ class AsyncResumingStream(_ResumeState):
             self._on_waited(began)
 
     async def _open(self, channels: Http2Channels) -> None:
-        """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
-        received.
-        """
+        """Opens a new stream, which resumes after the last position that was received."""
         self._authorization = self._core.authorization.current()
         opened = channels.open_stream(
             self._choose_endpoint(), WATCH.path, self._core.routes.cluster, self._authorization
@@ -207,13 +191,10 @@ class AsyncResumingStream(_ResumeState):
 
 
 class SyncResumingStream(_ResumeState):
-    """The stream of a `Watch`, which reconnects and resumes after a failure. One thread reads it, and any thread may
-    close it.
-    """
+    """The stream of a `Watch`. One thread reads it, and any thread may close it."""
 
     def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
-        """Blocks until the watch's next complete response, reconnecting as necessary, and returns it as the list of
-        fragments in which it came.
+        """Waits for the next complete response, reconnecting as necessary, and returns its fragments.
 
         Raises: `TimeoutError` at `until`, in seconds of the client's clock; `Compacted`, `Unavailable`, `ClientClosed`,
         or the error with which the node refused the watch.
@@ -248,9 +229,7 @@ class SyncResumingStream(_ResumeState):
             self._on_waited(began)
 
     def _open(self, driver: SyncDriver) -> None:
-        """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
-        received.
-        """
+        """Opens a new stream, which resumes after the last position that was received."""
         self._authorization = self._core.authorization.current()
         stream = driver.open_stream(self._choose_endpoint(), WATCH)
         self._stream: SyncMessageStream[WatchRequest, WatchResponse] = stream

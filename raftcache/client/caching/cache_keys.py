@@ -26,9 +26,7 @@ _SCALARS = frozenset(
     {type(None), bool, int, float, complex, str, bytes, Decimal, UUID, date, timedelta, IPv4Address, IPv6Address}
     | {PosixPath, PurePosixPath, WindowsPath, PureWindowsPath}
 )
-"""The types whose `repr` shows the whole value and is the same in every process, so that they can be part of a cache
-key.
-"""
+"""The types whose `repr` shows the whole value and is the same in every process."""
 _CONTAINERS = (list, tuple, set, frozenset, dict)
 _FORMATTER = Formatter()
 
@@ -162,11 +160,7 @@ def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
 
 
 def _field(field: str, arguments: Mapping[str, Any]) -> Any:
-    """Returns the value that a field of a key template, such as `user.id` or `user[id]`, has among the `arguments` of a
-    cached function's call.
-
-    Raises: `TypeError` if the field names no parameter.
-    """
+    """Returns the value of a template field, such as `user.id`. Raises: `TypeError` if it names no parameter."""
     if field.partition(".")[0].partition("[")[0] not in arguments:
         raise TypeError(f"{{{field}}} in a key or tag names none of the function's parameters ({', '.join(arguments)})")
     return _FORMATTER.get_field(field, (), arguments)[0]

@@ -74,9 +74,7 @@ _HEADER = Struct(">16s16sd?")
 whether it is None. The encoded value follows.
 """
 _FORMAT = b"raftcache memo 3"
-"""The version of the format of stored results. It goes into their fingerprint, so that results of another format are
-misses.
-"""
+"""The version of the storage format. It is part of the fingerprint, so results of another format are misses."""
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
 """The calls that have claimed a computation in this context, or in the one that it was copied from. Some may have ended
 since.
@@ -85,9 +83,7 @@ since.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CachePolicy:
-    """The validated parameters of the `@cached` decorator for one function: how long its results live, how long their
-    computation may take, and how they are encoded. Times are in seconds.
-    """
+    """The validated parameters of `@cached` for one function. Times are in seconds."""
 
     ttl: float
     negative_ttl: float
@@ -101,9 +97,7 @@ class CachePolicy:
 
 @dataclass(frozen=True, slots=True)
 class CacheHit:
-    """A valid result that was found in the cache. `fresh` is false if it is past its `ttl`, and within its
-    `stale_ttl`.
-    """
+    """A valid cached result. `fresh` is false if it is past its `ttl`, but within its `stale_ttl`."""
 
     value: Any
     fresh: bool
@@ -115,24 +109,18 @@ class CacheHit:
 
 @dataclass(frozen=True, slots=True)
 class ComputeClaim:
-    """One caller's right to compute a missing result of a `@cached` function and store it under `key`. Other callers
-    wait meanwhile, which prevents a cache stampede.
-    """
+    """One caller's right to compute a result and store it under `key`. Others wait, which prevents a stampede."""
 
     key: bytes
     token: bytes
-    """The random value of the claim's key. The result is stored only if that key still has it, so an invalidation
-    cancels the claim.
-    """
+    """The random value that the claim's key must still have when the result is stored."""
     fingerprint: bytes
     """The hash of the tags' tokens before the computation, which is stored with the result."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Lookup:
-    """What one cache lookup of a `@cached` function has read from the cluster, not yet validated: the stored result,
-    and the entry of each of its invalidation tags.
-    """
+    """A stored result and the entries of its tags, as read from the cluster and not yet validated."""
 
     key: bytes
     """The key under which the result for this call's arguments is stored."""
@@ -209,11 +197,7 @@ class CachedCall:
         return hit is not None and hit.revision == revision and (yield from self._try_claim(found))
 
     def store(self, data: bytes | None) -> Flow[None]:
-        """Writes the function's encoded result to the cache; `data` is None for a result of None.
-
-        Nothing is stored unless this caller has claimed the right to compute the result, or if the key was
-        invalidated since.
-        """
+        """Stores the encoded result if this caller still holds the claim. `data` is None for a result of None."""
         policy, claim = self._policy, self._claim
         if claim is None:
             return
@@ -224,9 +208,7 @@ class CachedCall:
         yield from self._run(store)
 
     def release(self) -> Flow[None]:
-        """Gives up this caller's exclusive right to compute the cached result, by revoking its leases, so that the next
-        caller may compute it. Errors are ignored, because that right expires by itself.
-        """
+        """Gives up this caller's claim. Errors are ignored, because a claim expires by itself."""
         self._claim = None
         if self._leases:
             with suppress(RaftCacheError):
@@ -240,9 +222,7 @@ class CachedCall:
             yield from run_operation(self._core, ops.delete(key), None)
 
     def _claims_key_of(self, other: "CachedCall") -> bool:
-        """Returns whether this call is computing the result of the same key as `other`, so that `other` would wait for
-        it.
-        """
+        """Returns whether this call holds the claim for which `other` would wait."""
         return (
             bool(self._claim)
             and self._key == other._key
@@ -250,9 +230,7 @@ class CachedCall:
         )
 
     def _read(self) -> Flow[_Lookup]:
-        """Reads from the cluster the cached result for this call's arguments, and the entries of its invalidation tags,
-        which show whether that result is still valid.
-        """
+        """Reads the stored result of this call's variant, and the tokens of its tags."""
         entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
         self._core.breaker.on_response(self._shards())
         if entry is None or len(entry.value) < _HEADER.size or entry.value.startswith(self._variant):
@@ -262,9 +240,7 @@ class CachedCall:
         return _Lookup(key, other, tags, entry.create_revision)
 
     def _validate(self, found: _Lookup) -> CacheHit | None:
-        """Decodes the stored result of a lookup. Returns None if there is none, it is unreadable, or one of its tags
-        was invalidated.
-        """
+        """Decodes the stored result. Returns None if it is missing, unreadable or invalidated."""
         entry = found.entry
         if entry is None or len(entry.value) < _HEADER.size:
             return None
@@ -282,11 +258,7 @@ class CachedCall:
         return CacheHit(value, fresh=entry.ttl > stale_seconds, needs_refresh=needs_refresh, revision=entry.revision)
 
     def _try_claim(self, found: _Lookup) -> Flow[bool]:
-        """Tries to become the only caller that computes the missing result, by writing a marker key in a transaction,
-        and returns whether that succeeded.
-
-        It returns False if another caller is computing, or has stored a result since the cache lookup `found`.
-        """
+        """Takes the claim. Returns False if another caller holds it, or has stored a result since `found` was read."""
         held = yield from self._run(ops.get(self._claim_key))
         if held is not None and held.ttl > OVERDUE_SECONDS:
             self._awaited_claims.add(held.revision)
@@ -307,10 +279,8 @@ class CachedCall:
         return taken.succeeded
 
     def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:
-        """Returns the token of each invalidation tag of this call, given the tags' entries as last read. A token is a
-        random value whose deletion invalidates all results that were cached with it.
-
-        It creates missing tokens, and extends the TTLs so that every token outlives the result.
+        """Returns the token of each tag, given the tags' entries as last read. It creates missing tokens, and extends
+        the TTLs so that every token outlives the result.
         """
         policy, tokens = self._policy, []
         needed = policy.compute_timeout + max(policy.ttl, policy.negative_ttl) + policy.stale_ttl
@@ -327,10 +297,8 @@ class CachedCall:
         return tokens
 
     def _lease_for(self, key: bytes) -> Flow[int]:
-        """Returns the id of the lease for `key`, which is granted on first use. It keeps that key from being evicted
-        while this caller computes a result.
-
-        It outlasts the longest wait for other callers and an overdue computation after it.
+        """Returns the id of the lease for `key`, which is granted on first use. It outlasts the longest wait for other
+        callers and an overdue computation after it.
         """
         ttl = (COMPUTATIONS_AWAITED_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
 
@@ -367,18 +335,10 @@ class CachedCall:
             raise
 
     def _shards(self) -> list[int]:
-        """Returns the shards that hold the cached result and its invalidation tags, for the circuit breaker. An unknown
-        shard is -1.
-        """
+        """Returns the shards that hold the result and its tags. An unknown shard is -1."""
         return [self._core.routes.shard_of(slot) for slot in self._slots]
 
     def _fingerprint(self, found: _Lookup, tokens: list[bytes]) -> bytes:
-        """Returns the hash that is stored with a cached result and compared on every read, to detect that the result
-        was invalidated.
-
-        It covers the storage format, the codec's name and the current random `tokens` of the result's tags. For a
-        result that is stored beside another one with the same cache key, it also covers the revision that created that
-        key.
-        """
+        """Returns the hash that a stored result must have to be valid, given the current `tokens` of its tags."""
         parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
         return hashlib.sha256(b"\0".join(parts)).digest()[:16]

@@ -155,9 +155,7 @@ def cached(
 def _key_maker(
     client: Client | AsyncClient, function: Callable[..., Any], key: str | Callable[..., str] | None
 ) -> Callable[[inspect.BoundArguments], CallKey]:
-    """Returns a function that computes the cache key from the arguments of a call of `function`. `key` is the parameter
-    of `cached`.
-    """
+    """Returns a function that computes the cache key of a call. `key` is the parameter of `cached`."""
     if callable(key):
         return lambda bound: custom_key(key(*bound.args, **bound.kwargs), bound.arguments)
     if key is not None:
@@ -243,9 +241,7 @@ class _FunctionCache:
         return call, invalidate
 
     def for_asyncio(self, client: AsyncClient) -> tuple[Callable[..., Any], Callable[..., Any]]:
-        """Returns the caching wrapper of the coroutine function for an `AsyncClient`, and the wrapper's `invalidate`
-        coroutine function.
-        """
+        """Returns the caching wrapper for an `AsyncClient`, and the wrapper's `invalidate` coroutine function."""
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             driver = client._current_driver()
@@ -335,9 +331,7 @@ class _FunctionCache:
         return failed_ns is not None and core.clock.monotonic_ns() < failed_ns + REFRESH_BACKOFF_NS
 
     def _on_refresh_failed(self, core: ClientCore, request: _RefreshRequest, error: BaseException) -> None:
-        """Counts a failed background refresh, and delays the next one of that result. It also logs it, unless the
-        client is closed or the outage is known.
-        """
+        """Counts and logs a failed background refresh, and delays the next one of that result."""
         if len(self._failed_ns) >= FAILURES_REMEMBERED_MAX:
             self._failed_ns = {}
         self._failed_ns[request.identity] = core.clock.monotonic_ns()
@@ -346,9 +340,7 @@ class _FunctionCache:
             _LOG.warning("the background refresh of %s failed: %r", self._name, error, exc_info=error)
 
     def _new_call(self, core: ClientCore, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CachedCall:
-        """Returns the `CachedCall` for one call of the function, with the key and tags that follow from its
-        arguments.
-        """
+        """Returns a `CachedCall` with the key and tags that follow from these arguments."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         if callable(self._tags):
@@ -358,9 +350,7 @@ class _FunctionCache:
         return CachedCall(core, self._policy, self._key_of(bound), tags)
 
     def _store_result(self, cached_call: CachedCall, result: Any) -> Flow[Any]:
-        """Stores a computed result, and returns it encoded and decoded again. So the caller that computed it gets the
-        same value as those that hit the cache.
-        """
+        """Stores `result` and returns it encoded and decoded again, so that a miss gives the same value as a hit."""
         data = None
         if result is not None:
             data, result = codecs.round_trip(self._policy.codec, result)
@@ -368,9 +358,7 @@ class _FunctionCache:
         return result
 
     def _with_fail_open(self, flow: Flow[T]) -> Flow[T | None]:
-        """Runs the cache requests of `flow` and returns their result. If the cluster fails and the decorator has
-        `fail_open` set, it logs the error and returns None, so that the function runs without its cache.
-        """
+        """Runs `flow`. With `fail_open`, a failure of the cluster is only logged, and the result is None."""
         try:
             return (yield from flow)
         except RaftCacheError as error:
@@ -383,9 +371,7 @@ class _FunctionCache:
 
 
 def _tag_list(tags: Iterable[str]) -> list[str]:
-    """Returns the tags as a list. Raises: `TypeError` for a single string, which would be taken for a list of
-    letters.
-    """
+    """Returns the tags as a list. Raises: `TypeError` for a single string, which would become a list of letters."""
     if isinstance(tags, str):
         raise TypeError(f"tags must be a list of tags, not the single tag {tags!r}")
     return list(tags)

@@ -25,9 +25,7 @@ from raftcache.client.caching.module_names import module_name
 
 @dataclass(frozen=True, slots=True)
 class _Definition:
-    """The source file, code and captured variables of a `@cached` function. They tell it from another function of the
-    same name in this process, which must not share its cached results.
-    """
+    """The properties that tell a `@cached` function from another of the same name in this process."""
 
     file: str
     module_load: tuple[object, object]
@@ -36,9 +34,7 @@ class _Definition:
     """The code and the captured variables of the function and of its wrappers."""
 
     def conflicts_with(self, other: "_Definition") -> bool:
-        """Returns whether two `@cached` functions of the same name may give different results, and so must not share
-        cache keys. A function of a reloaded module replaces the earlier one without a conflict.
-        """
+        """Returns whether the two functions may give different results. Reloading a module causes no conflict."""
         if self.file != other.file:
             return True
         if any(own is not others for own, others in zip(self.module_load, other.module_load, strict=True)):
@@ -51,13 +47,10 @@ _DEFINITIONS: dict[tuple[Hashable, str, bytes], _Definition] = {}
 
 
 def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
-    """Returns the prefix of the default cache keys of a `@cached` function: its qualified name, and as the variant a
-    hash of its source file and captured values. So changed code never gets the old code's results.
+    """Returns the prefix of the default keys of `function`, and registers it to detect clashes of names. Functions with
+    an equal `key_space` store their results in the same cluster and namespace.
 
-    It also registers the function, to detect clashes of names. Functions with an equal `key_space` store their results
-    in the same cluster and namespace.
-    Raises: `TypeError` if the function has no name, or shares its name with another function of this process and key
-    space.
+    Raises: `TypeError` if the function has no name, or shares it with another of this process and key space.
     """
     inner = inspect.unwrap(function, stop=inspect.ismethod)
     if not isinstance(inner, FunctionType) or inner.__name__ == "<lambda>":
@@ -94,9 +87,7 @@ def _source_of(module: dict[str, Any]) -> bytes | None:
 
 
 def _parts(function: Any, inner: FunctionType) -> list[object]:
-    """Returns the code objects and captured variables of the decorated `function`, through all its wrappers down to the
-    original function `inner`. They are compared to tell two functions of the same name apart.
-    """
+    """Returns the code objects and captured variables of `function` and of all that it wraps, down to `inner`."""
     if function is inner:
         return [inner.__code__, *_captured(inner)]
     wrapped = function.__wrapped__

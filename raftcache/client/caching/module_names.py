@@ -15,10 +15,8 @@ _MAIN_MODULES = ("__main__", "__mp_main__")
 
 
 def module_name(module_globals: Mapping[str, Any]) -> str:
-    """Returns the dotted name of the module with these globals, derived from the path of its file.
-
-    Unlike `__name__`, it is the same whether the module was imported or run as a script. A module without a file, such
-    as one in a zip archive, gets the name under which it was imported.
+    """Returns the dotted name of the module with these globals. A module without a file, such as one in a zip archive,
+    gets the name under which it was imported.
     """
     name, file = module_globals.get("__name__", ""), module_globals.get("__file__")
     is_main = name in _MAIN_MODULES

@@ -17,9 +17,7 @@ from raftcache.errors import ConfigError, Unauthenticated
 REFRESH_SECONDS: Final = 10.0
 """How long a client uses the password or token from a caller's function before it calls that function again."""
 REFUSED_REFRESH_SECONDS: Final = 1.0
-"""The least time between two calls of the function that supplies the password or token, when nodes refuse it. It
-protects a secret store from a busy client whose secret is wrong.
-"""
+"""The least time between two fetches of a refused secret. It protects the secret store from a busy client."""
 
 
 class AuthorizationHeader:
@@ -46,9 +44,8 @@ class AuthorizationHeader:
         return self._value
 
     def on_failure(self, failure: CallFailure, sent: str) -> None:
-        """Handles a failed call that was sent with the `authorization` header `sent`. If the node refused the
-        credentials and a function supplies the secret, it fetches the secret again, at most once a second. It marks
-        `failure` as retryable if the header is now different.
+        """Fetches the secret again if the node refused the header `sent`, at most once a second. It marks `failure` as
+        retryable if the header has changed.
         """
         if self._may_change and not failure.retryable and failure.reason == Unauthenticated.reason:
             now_ns = self._clock.monotonic_ns()

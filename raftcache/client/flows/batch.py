@@ -51,9 +51,7 @@ class _BatchItem:
 
 
 class BatchRun:
-    """Executes one call of the client's `batch` or `get_many`: it groups the operations by the node that serves them,
-    and sends and retries them in rounds until each has a result or an error.
-    """
+    """The state of one call of the client's `batch` or `get_many`."""
 
     def __init__(
         self, core: ClientCore, operations: Sequence[Operation[Any]], timeout: float | None, consistency: str | None
@@ -68,9 +66,7 @@ class BatchRun:
         self._pending = [_BatchItem(index, operation) for index, operation in enumerate(operations)]
 
     def run(self) -> Flow[list[Outcome]]:
-        """Sends and retries the operations until each has a result or an error, and returns these in the order of the
-        operations.
-        """
+        """Runs the batch, and returns the result or error of each operation, in their order."""
         return self._run_in_span() if self._pending and self._core.tracer.is_active() else self._run_rounds()
 
     def _run_in_span(self) -> Flow[list[Outcome]]:
@@ -113,9 +109,7 @@ class BatchRun:
         return self._outcomes
 
     def _ensure_shard_map(self) -> Flow[CallFailure | None]:
-        """Fetches the shard map if the batch needs one and it is missing or out of date. Returns a failure if that
-        fails.
-        """
+        """Refreshes the shard map if the batch needs it and it is missing or outdated. Returns the failure, if any."""
         core = self._core
         needed = core.options.routing == "direct" or core.sessions is not None or not core.routes.cluster
         if needed and core.routes.needs_refresh:
@@ -123,9 +117,7 @@ class BatchRun:
         return None
 
     def _next_round(self) -> list[_BatchItem]:
-        """Returns the operations that may be sent in the next round: those that share no key with an earlier pending
-        operation.
-        """
+        """Returns the pending operations that share no key with an earlier pending one."""
         candidates, keys = [], set[bytes]()
         shard_of = self._core.routes.shard_of
         for item in self._pending:
@@ -137,16 +129,12 @@ class BatchRun:
         return candidates
 
     def _is_ready(self, item: _BatchItem) -> bool:
-        """Returns whether an operation of the batch can be sent. A write first needs its session sequence number
-        (ticket), by which the shard deduplicates retries, unless the client uses no sessions.
-        """
+        """Returns whether the operation has its sequence number, or needs none."""
         return item.ticket is not None or self._core.sessions is None or not item.operation.kind.writes
 
     def _take_tickets(self, candidates: list[_BatchItem]) -> Flow[CallFailure | None]:
-        """Reserves session sequence numbers (tickets), by which shards deduplicate retries, for as many writes among
-        `candidates` as possible. Returns the last failure, if any.
-
-        Afterwards at least one operation can be sent, or a failure is returned.
+        """Reserves sequence numbers for as many writes among `candidates` as possible. Afterwards at least one
+        operation can be sent, or the last failure is returned.
         """
         sessions = self._core.sessions
         if sessions is None:
@@ -219,9 +207,7 @@ class BatchRun:
         return chunks
 
     def _fill(self, message: kv_pb2.Operation, item: _BatchItem) -> None:
-        """Copies an operation into the protobuf `message` of a batch request. It adds the session id and sequence
-        number to a write, and marks a read that may be stale.
-        """
+        """Copies an operation into `message`, with the stamp of a write or the consistency of a read."""
         copy = fill_operation(message, item.operation)
         if item.ticket is not None:
             stamp(copy, item.ticket)
@@ -229,9 +215,7 @@ class BatchRun:
             copy.consistency = types_pb2.CONSISTENCY_STALE
 
     def _on_result(self, item: _BatchItem, result: Any) -> CallFailure | None:
-        """Handles the protobuf result or the `CallFailure` of one operation. Returns the failure if the operation must
-        be retried; otherwise records its outcome and returns None.
-        """
+        """Settles an operation with its protobuf result or `CallFailure`, or returns the failure for a retry."""
         retry, operation = self._retry, item.operation
         if type(result) is not CallFailure:
             name = result.WhichOneof("result")
@@ -271,18 +255,14 @@ class BatchRun:
         self._release_ticket(item)
 
     def _release_ticket(self, item: _BatchItem) -> None:
-        """Gives the operation's session sequence number (ticket) back, if it has one, so that the shard may forget the
-        write and further writes can be sent.
-        """
+        """Releases the operation's sequence number, if it has one."""
         ticket, item.ticket = item.ticket, None
         if ticket is not None:
             assert self._core.sessions is not None
             self._core.sessions.release(ticket)
 
     def _back_off(self, failure: CallFailure) -> Flow[None]:
-        """Waits before the next round of retries, or fails all pending operations if the deadline leaves no time for
-        one.
-        """
+        """Waits before the next round, or fails all pending operations if no retry is possible."""
         pause = self._retry.backoff(failure, at_once=self._retry_at_once)
         if pause is None:
             self._fail_pending(failure)
@@ -290,9 +270,7 @@ class BatchRun:
             yield Pause(pause)
 
     def _fail_pending(self, failure: CallFailure) -> None:
-        """Gives every pending operation its final error, because there is no time for a retry or a retry cannot
-        help.
-        """
+        """Gives every pending operation its final error."""
         retry = self._retry
         for item in self._pending:
             retry.shard = item.shard
@@ -304,9 +282,7 @@ class BatchRun:
 
 
 def _split_response(response: Any, count: int, endpoint: str) -> Sequence[Any]:
-    """Returns one protobuf result or `CallFailure` for each of the `count` operations of a batch request, given the
-    request's response or failure.
-    """
+    """Returns a protobuf result or a `CallFailure` for each of the `count` operations of a batch request."""
     if type(response) is CallFailure:
         return [response] * count
     results: Sequence[Any] = response.results

@@ -20,9 +20,7 @@ SHARD_OPEN_SECONDS: Final = 3.0
 an outage.
 """
 PROBE_SECONDS: Final = 1.0
-"""The timeout of a probe request through an open circuit. It is enough for a new TLS connection to another
-continent.
-"""
+"""The timeout of a probe. It is enough for a new TLS connection to another continent."""
 
 _CLUSTER: Final = None
 """The key of the whole cluster's circuit among those of the shards."""
@@ -33,11 +31,7 @@ class CircuitOpen(DeadlineExceeded):
 
 
 class CircuitBreaker:
-    """Remembers which shards have timed out for one client's `@cached` functions, so that further calls fail fast until
-    a probe succeeds.
-
-    Threads share it without a lock: a race between them causes one probe more or less.
-    """
+    """The circuits of one client. Threads share them without a lock: a race causes one probe more or less."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -45,11 +39,9 @@ class CircuitBreaker:
         """The open circuits, by shard, each with the monotonic time of its next probe."""
 
     def admit(self, shards: Collection[int]) -> None:
-        """Checks that a call to these shards may begin. If a circuit is open and its probe is due, this call becomes
-        the probe.
+        """Lets a call to these shards begin, as the probe if one is due.
 
-        Raises: `CircuitOpen` if the circuit of one of the shards, or of the whole cluster, is open and not yet due for
-        a probe.
+        Raises: `CircuitOpen` if one of its circuits is open and not yet due for a probe.
         """
         probe_at_ns = self._probe_at_ns.copy()
         circuits = [circuit for circuit in (_CLUSTER, *shards) if circuit in probe_at_ns]
@@ -59,23 +51,17 @@ class CircuitBreaker:
             self._open(circuit)
 
     def timeout(self, shards: Collection[int], usual: float) -> float:
-        """Returns the timeout in seconds of a request to these shards: `usual`, or a short one if the request only
-        probes whether they have recovered from a timeout.
-        """
+        """Returns the timeout in seconds of a request to these shards: `usual`, or a short one for a probe."""
         is_open = any(circuit in self._probe_at_ns for circuit in (_CLUSTER, *shards))
         return min(usual, PROBE_SECONDS) if is_open else usual
 
     def on_response(self, shards: Collection[int]) -> None:
-        """Records that these shards have responded, which closes their circuits and that of the whole cluster, so that
-        calls are let through again.
-        """
+        """Closes the circuits of these shards and that of the cluster."""
         for circuit in (_CLUSTER, *shards):
             self._probe_at_ns.pop(circuit, None)
 
     def on_timeout(self, shards: Collection[int]) -> None:
-        """Records that a request to these shards has timed out, which opens their circuits, so that further calls fail
-        fast. It also opens the circuit of the whole cluster, unless all of theirs were open already.
-        """
+        """Opens the circuits of these shards, and that of the cluster unless all of theirs were open already."""
         if _CLUSTER in self._probe_at_ns or any(shard not in self._probe_at_ns for shard in shards):
             self._open(_CLUSTER)
         for shard in shards:

@@ -68,9 +68,7 @@ _DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
 
 @dataclass(slots=True)
 class CallFailure:
-    """A failed attempt of a request: its error, whether it certainly had no effect (`definite`), whether a retry may
-    help, and whether the node was unreachable or timed out.
-    """
+    """A failed attempt of a request."""
 
     error: RaftCacheError
     definite: bool
@@ -91,9 +89,7 @@ class CallFailure:
 
 
 def failure_from_status(endpoint: str, code: int, message: str, details: bytes) -> CallFailure:
-    """Converts the gRPC status of a failed call to a `CallFailure`. `details` is a serialised google.rpc.Status, or
-    empty.
-    """
+    """Converts a gRPC status to a `CallFailure`. `details` is a serialised google.rpc.Status, or empty."""
     if details:
         failure = _failure_from_rpc_status(message, details)
         if failure is not None:
@@ -113,8 +109,7 @@ def failure_from_status(endpoint: str, code: int, message: str, details: bytes) 
 
 
 def never_sent(endpoint: str, why: str, error_class: type[RaftCacheError] = Unavailable) -> CallFailure:
-    """Returns the failure of a request that certainly had no effect, because it had no connection, or its connection
-    broke before any byte of it was sent.
+    """Returns the definite failure of a request of which no byte was sent.
 
     It is retryable whatever its class, because another endpoint may accept a certificate that this one refuses.
     """
@@ -123,27 +118,21 @@ def never_sent(endpoint: str, why: str, error_class: type[RaftCacheError] = Unav
 
 
 def stream_refused(endpoint: str) -> CallFailure:
-    """Returns the failure of a request whose HTTP/2 stream the node refused without processing it (RFC 9113 §8.7). The
-    request certainly had no effect, and may be retried.
-    """
+    """Returns the definite failure of a request whose HTTP/2 stream the node refused unprocessed (RFC 9113 §8.7)."""
     return CallFailure(
         Unavailable(f"{endpoint} accepts no more requests on this connection"), definite=True, retryable=True
     )
 
 
 def response_lost(endpoint: str, why: str) -> CallFailure:
-    """Returns the failure of a request that was sent, at least in part, and will get no readable response. Its outcome
-    is unknown.
-    """
+    """Returns the failure of a request that was sent, at least in part, and whose outcome stays unknown."""
     return CallFailure(
         OutcomeUnknown(f"no response: {endpoint}: {why}"), definite=False, retryable=True, unreachable=True
     )
 
 
 def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
-    """Returns the failure of a request that got no response within its timeout. If the request was `sent`, its outcome
-    is unknown; otherwise it certainly had no effect.
-    """
+    """Returns the failure of a request that timed out. It is definite unless the request was `sent`."""
     if sent:
         error: RaftCacheError = OutcomeUnknown(f"no response in time: {endpoint}")
     else:
@@ -152,9 +141,7 @@ def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
 
 
 def client_closed(*, sent: bool) -> CallFailure:
-    """Returns the failure of a request whose client was closed meanwhile. If the request was `sent`, its outcome is
-    unknown; otherwise it certainly had no effect.
-    """
+    """Returns the failure of a request whose client was closed. It is definite unless the request was `sent`."""
     if sent:
         return CallFailure(OutcomeUnknown("no response: the client was closed"), definite=False, retryable=True)
     return CallFailure(ClientClosed("the client is closed"), definite=True, retryable=False)
@@ -167,9 +154,7 @@ def failure_from_detail(detail: types_pb2.ErrorDetail) -> CallFailure:
 
 
 def _failure_from_rpc_status(message: str, data: bytes) -> CallFailure | None:
-    """Converts a serialised google.rpc.Status to a `CallFailure`. Returns None if it is malformed or does not come from
-    raftcache.
-    """
+    """Parses a serialised google.rpc.Status. Returns None if it is malformed or does not come from raftcache."""
     # Imported late, so that a program without errors never loads it.
     from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped] # no py.typed in the package
 

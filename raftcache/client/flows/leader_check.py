@@ -20,8 +20,7 @@ REQUEST_SECONDS: Final = RECHECK_EVERY_SECONDS
 
 
 def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
-    """Decides whether a slow write should keep waiting for its response, by asking the node that it was sent to whether
-    the written shards still have the same leaders. Returns True if so, or if that node does not respond.
+    """Returns True if the endpoint of `call` still reports the same leaders, or does not respond.
 
     `leaders` has the address of each written shard's leader at the time of sending, or None where that was not known.
     """

@@ -43,9 +43,7 @@ PAUSE_SECONDS: Final = 0.05
 def send_lease_request(
     core: ClientCore, request: Any, slot: int, timeout: float | None, *, exactly_once: bool = False
 ) -> Flow[Any]:
-    """Sends a request of `lease.proto` to the shard of `slot` with retries, and returns its response. With
-    `exactly_once` it uses a session, so that a retry is not applied twice.
-    """
+    """Sends a request of `lease.proto` to the shard of `slot`, with retries. With `exactly_once` it uses a session."""
     name = type(request).__name__.removesuffix("Request")
     method = UnaryMethod(f"{SERVICE}/{name}", getattr(lease_pb2, f"{name}Response").FromString)
     return send_with_retries(core, RetryState(core, timeout), method, request, slot, writes=exactly_once, stale=False)
@@ -54,9 +52,7 @@ def send_lease_request(
 def send_for_lease(
     core: ClientCore, kind: type, lease: int, timeout: float | None, *, exactly_once: bool = False
 ) -> Flow[Any]:
-    """Sends a request of the protobuf class `kind` whose only field is the lease id, and returns its response. With
-    `exactly_once` it uses a session.
-    """
+    """Sends a request of the protobuf class `kind`, whose only field is the lease id."""
     lease = check_integer("lease", lease, lo=1)
     return send_lease_request(core, kind(lease=lease), lease % SLOT_COUNT, timeout, exactly_once=exactly_once)
 
@@ -68,9 +64,7 @@ def parse_holder(response: lease_pb2.LockResponse | lease_pb2.ObserveLockRespons
 
 
 def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> Flow[Holder | None]:
-    """Waits until the holder of the lock `name` differs from `known`, and returns the new holder, or None if the lock
-    is free.
-    """
+    """Waits until the holder of the lock `name` differs from `known`. Returns the new one, or None for a free lock."""
     token = known.token if known else 0
     request = lease_pb2.ObserveLockRequest(name=name, known_token=token, wait_ms=int(WAIT_SECONDS_MAX * 1000))
     while (response := (yield from send_lease_request(core, request, slot_of(name), None))).holder.token == token:
@@ -82,8 +76,7 @@ def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> 
 
 
 def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[ClientCore, Signal], Lease[Signal]]":
-    """Validates the arguments of `Client.lease`, and returns a function that makes a new, not yet granted `Lease` from
-    them for each `with` block.
+    """Returns a function that makes a new, not yet granted `Lease` for each `with` block.
 
     Raises: `InvalidRequest` or `TypeError` for a wrong argument.
     """
@@ -94,8 +87,7 @@ def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[ClientCore, Sig
 def lock_factory(
     name: str | bytes, ttl: Duration, wait: float | None, value: str | bytes
 ) -> "Callable[[ClientCore, Signal], Lock[Signal]]":
-    """Validates the arguments of `Client.lock`, and returns a function that makes a new, not yet acquired `Lock` from
-    them for each `with` block.
+    """Returns a function that makes a new, not yet acquired `Lock` for each `with` block.
 
     Raises: `InvalidRequest` or `TypeError` for a wrong argument.
     """
@@ -160,9 +152,7 @@ class Lease(Generic[Signal]):
         return shielded(grant())
 
     def acquire_flow(self) -> Flow[None]:
-        """Makes the granted lease ready for its `with` block, by renewing it if the grant was slow. Raises:
-        `LeaseExpired` if it is lost already.
-        """
+        """Renews the lease if its grant was slow. Raises: `LeaseExpired` if it is lost already."""
         if self._seconds_to_renewal() <= 0:
             yield from self._renew(None)
         self.ensure()
@@ -192,9 +182,7 @@ class Lease(Generic[Signal]):
             self._lost.set()
 
     def release_flow(self) -> Flow[None]:
-        """Signals through the event `lost` that the lease has ended, and revokes it in the cluster, at the end of its
-        `with` block. Errors are ignored, because the lease expires by itself.
-        """
+        """Sets `lost` and revokes the lease. Errors are ignored, because the lease expires by itself."""
         self._lost.set()
         yield from shielded(self._revoke())
 
@@ -210,17 +198,13 @@ class Lease(Generic[Signal]):
                 yield from self._send(lease_pb2.RevokeLeaseRequest(lease=self.id))
 
     def _renew(self, timeout: float | None) -> Flow[None]:
-        """Sends one keep-alive request, which restarts the lease's TTL. On success the client counts the new TTL from
-        before the request was sent, so that it never relies on the lease for longer than the cluster keeps it.
-        """
+        """Renews the lease, and counts the new TTL from before the request was sent."""
         sent_at = self._now()
         yield from self._send(lease_pb2.KeepAliveRequest(lease=self.id), timeout)
         self._renewed_at = sent_at
 
     def _send(self, request: Any, timeout: float | None = None, *, exactly_once: bool = False) -> Flow[Any]:
-        """Sends a lease or lock request to the shard of this lease, with retries, and returns the response. With
-        `exactly_once` a retry is not applied twice.
-        """
+        """Sends a request to the shard of this lease, with retries."""
         slot = self.id % SLOT_COUNT if self.id else slot_of(self._key)
         return send_lease_request(self._core, request, slot, timeout, exactly_once=exactly_once)
 
@@ -308,16 +292,12 @@ class Lock(Lease[Signal]):
         self.ensure()
 
     def _request_grant(self) -> Flow[None]:
-        """Requests the lock from the cluster. The client gets the lock if it is free, and otherwise joins its queue,
-        unless it will not wait.
-        """
+        """Takes the lock if it is free, and otherwise joins its queue, unless the caller will not wait."""
         request = lease_pb2.LockRequest(name=self._key, ttl_ms=self._ttl_ms, value=self._value, if_free=self._wait <= 0)
         self._on_response((yield from self._send(request, exactly_once=True)))
 
     def _observe(self, give_up_at: float) -> Flow[None]:
-        """Long-polls the node once for this client's turn at the lock. It waits at most until the next renewal or the
-        monotonic time `give_up_at`.
-        """
+        """Long-polls the lock once, at most until the next renewal or the monotonic time `give_up_at`."""
         wait = max(0.0, min(WAIT_SECONDS_MAX, self._seconds_to_renewal(), give_up_at - self._now()))
         request = lease_pb2.ObserveLockRequest(name=self._key, lease=self.id, wait_ms=math.ceil(wait * 1000))
         self._on_response((yield from self._send(request)))

@@ -106,9 +106,7 @@ class PipelineState(Generic[F]):
         """Whether the latest operation has failed in a way that another node might avoid."""
 
     def can_enqueue(self) -> bool:
-        """Returns whether a caller may call `enqueue` without waiting: the limit on unfinished operations is not
-        reached, or the pipeline has ended and `enqueue` will raise.
-        """
+        """Returns whether the window has room, or the pipeline has ended, in which case `enqueue` raises."""
         return self._unfinished < self._window or self.broken is not None or self.closing
 
     def enqueue(self, operation: Operation[Any], future: F) -> None:
@@ -123,9 +121,7 @@ class PipelineState(Generic[F]):
         self._unfinished += 1
 
     def next_request(self) -> kv_pb2.PipelineRequest | None:
-        """Moves queued operations into one request, records it as in flight, and returns it. Returns None if there is
-        nothing to send.
-        """
+        """Returns the next request, which now counts as in flight, or None if there is nothing to send."""
         queue = self._queue
         if not queue or self.broken is not None:
             return None
@@ -195,9 +191,7 @@ class PipelineState(Generic[F]):
         return settled
 
     def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """Stops counting these operations against the pipeline's limit on unfinished operations, now that their futures
-        are completed. Slow callbacks of futures therefore slow the pipeline down.
-        """
+        """Frees the window of operations whose futures are completed. So slow callbacks slow the pipeline down."""
         self._unfinished -= len(settled)
 
     def expires_in(self) -> float | None:
@@ -222,9 +216,7 @@ class PipelineState(Generic[F]):
             return OperationOutcome(item.future, None, self._annotate(error))
 
     def _outcome_of_failure(self, item: _Enqueued[F], failure: CallFailure) -> OperationOutcome[F]:
-        """Returns the outcome of an operation that failed. A write that may have been applied gets
-        `AmbiguousResult`.
-        """
+        """Returns the outcome of a failed operation. A write that may have been applied gets `AmbiguousResult`."""
         error, self.failing = failure.error, failure.retryable
         if item.operation.kind.writes and not failure.definite:
             error = AmbiguousResult(f"the write may have been applied: {error.message}", metadata=dict(error.metadata))

@@ -87,9 +87,7 @@ class ReadCache(Protocol):
 
 
 class ClientCore:
-    """The state that all calls of one client in one process share: its options, what it knows about shards and leaders,
-    its sessions for exactly-once writes, and its circuit breaker.
-    """
+    """The state that all calls of one client in one process share."""
 
     __slots__ = (
         "authorization",
@@ -187,8 +185,7 @@ class RetryState:
     )
 
     def __init__(self, core: ClientCore, timeout: float | None) -> None:
-        """Creates the retry state of one client call, whose deadline is `timeout` seconds from now. None means the
-        client's default timeout.
+        """Sets the deadline `timeout` seconds from now. None means the client's default timeout.
 
         Raises: `ClientClosed`; `DeadlineExceeded` if the timeout is not positive.
         """
@@ -294,9 +291,7 @@ class RetryState:
         return self.deadline_error(self._cause_of(failure))
 
     def deadline_error(self, cause: RaftCacheError | None) -> RaftCacheError:
-        """Returns the `DeadlineExceeded` error for a call that ran out of time without effect. `cause` is the last
-        error, if any.
-        """
+        """Returns the `DeadlineExceeded` of a call that had no effect. `cause` is the last error, if any."""
         last = f": {self._describe_causes(cause)}" if cause is not None else ""
         tries = f", in {self._describe_attempts()}" if self.attempts else ""
         error = DeadlineExceeded(f"no success within {self.timeout:g} s{tries}{last}")

@@ -67,9 +67,7 @@ class SlotTable:
 
 @dataclass(slots=True)
 class LeaderReport:
-    """One node's recent answer to the question of who leads each shard, and when it was asked. Writes that wait long
-    for that node share it, to see whether their leader has changed.
-    """
+    """One node's recent list of the shards' leaders, which all slow writes to that node share."""
 
     requested_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
@@ -78,16 +76,12 @@ class LeaderReport:
     """
 
     def is_recent(self, now_ns: int) -> bool:
-        """Returns whether this list of shard leaders is fresh enough to judge slow writes by: it was requested after
-        every write that has by now waited long enough to be checked.
-        """
+        """Returns whether the report is younger than every write that has waited long enough to be checked."""
         return now_ns - self.requested_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
 
 class ClientRoutes:
-    """What one client knows about the cluster's shards, leaders and reachable endpoints. It chooses the endpoint for
-    each request.
-    """
+    """One client's knowledge of the cluster's shards, leaders and reachable endpoints."""
 
     def __init__(self, seeds: tuple[str, ...], *, direct: bool, random: Random, loopback_only: bool = False) -> None:
         self._direct = direct
@@ -126,8 +120,7 @@ class ClientRoutes:
     def shard_of(self, slot: int, *, of_key: bool = True) -> int:
         """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative.
 
-        `of_key` says that it is the hash slot of a key in the client's namespace, and not the slot of a lease. A pinned
-        namespace has the same shard for all keys.
+        `of_key` says that it is the slot of a key, which a pinned namespace overrides, and not that of a lease.
         """
         table = self.table
         if table is None or slot < 0:
@@ -135,9 +128,7 @@ class ClientRoutes:
         return table.slots[self._pinned_slot if of_key and self._pinned_slot >= 0 else slot]
 
     def lists(self, shard: int) -> bool:
-        """Returns whether the client has a shard map that lists `shard`. A map from after the shard's split
-        does not.
-        """
+        """Returns whether the client's shard map lists `shard`. A map from after the shard's split does not."""
         table = self.table
         return table is not None and shard in table.replicas
 
@@ -165,9 +156,7 @@ class ClientRoutes:
         return self.endpoint_for(NO_SHARD, stale=False, now_ns=now_ns)
 
     def endpoint_for(self, shard: int, *, stale: bool, now_ns: int) -> str:
-        """Returns the address to which a request for `shard` should go. A `stale` read may go to any replica instead of
-        the leader.
-        """
+        """Returns the address for a request to `shard`. A `stale` read may go to any replica."""
         failed = self._failed_ns
         if not failed and not stale and self._direct:
             leader = self.leaders.get(shard)
@@ -183,9 +172,7 @@ class ClientRoutes:
         return endpoint
 
     def _choose(self, shard: int, *, stale: bool, now_ns: int) -> str:
-        """Picks the best available endpoint for `shard`: its leader, else a replica, else any endpoint, else the one
-        that failed longest ago.
-        """
+        """Picks the best available endpoint for `shard`, in the order that the module describes."""
         failed = self._failed_ns
         if self._direct and shard != NO_SHARD:
             if not stale:
@@ -219,9 +206,7 @@ class ClientRoutes:
         self._responded.add(endpoint)
 
     def learn_leader(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
-        """Updates the known leader of a shard from the header of a response that came from `endpoint`. `stale` says
-        that the request was a stale read.
-        """
+        """Learns a shard's leader from a response of `endpoint`. `stale` says that the request was a stale read."""
         self.on_response(endpoint)
         hint, table = header.leader_address, self.table
         if table is not None and header.shard not in table.replicas:
@@ -248,16 +233,12 @@ class ClientRoutes:
         return False
 
     def on_timeout(self, endpoint: str, *, began_ns: int, now_ns: int) -> bool:
-        """Records that an attempt on `endpoint` has timed out. Returns whether the client should try another endpoint
-        at once.
-        """
+        """Records a timeout on `endpoint`. Returns whether the client should try another endpoint at once."""
         since_ns = self._timing_out_since_ns.setdefault(endpoint, began_ns)
         return now_ns - since_ns >= UNRESPONSIVE_SECONDS * NS_PER_SECOND and self.on_unreachable(endpoint, now_ns)
 
     def on_unreachable(self, endpoint: str, now_ns: int) -> bool:
-        """Records that `endpoint` is unreachable, so that calls avoid it for a while. Returns whether another endpoint
-        is available.
-        """
+        """Makes calls avoid `endpoint` for a while. Returns whether another endpoint is available."""
         self._failed_ns[endpoint] = now_ns
         return any(self._is_available(other, now_ns) for other in self._endpoints)
 

@@ -32,9 +32,7 @@ WINDOW = 1024
 
 
 class WriteSession:
-    """A client's session with one shard. It numbers the writes, so that the shard applies each once even if it is
-    retried.
-    """
+    """A client's session with one shard."""
 
     __slots__ = ("first_unacked", "id", "in_flight", "interrupted", "next_sequence", "shard")
 
@@ -55,25 +53,19 @@ class WriteSession:
         """
 
     def free_tickets(self) -> int:
-        """Returns how many more writes can get a sequence number in this session now. A shard accepts only `WINDOW`
-        numbers, counted from the oldest unfinished write.
-        """
+        """Returns how many sequence numbers are left in the window."""
         return self.first_unacked + WINDOW - self.next_sequence
 
 
 class Ticket(NamedTuple):
-    """A session id and a sequence number, reserved for one write and sent with all its retries, so that the shard
-    applies the write only once.
-    """
+    """A session and a sequence number, reserved for one write and sent with all its retries."""
 
     session: WriteSession
     sequence: int
 
 
 class _CurrentSession:
-    """The client's current write session with one shard, if any, and the callers that wait for it to open or to have a
-    free sequence number.
-    """
+    """The session with one shard, if any, and the callers that wait for it to open or for room in its window."""
 
     __slots__ = ("opening", "session", "waiters")
 
@@ -90,9 +82,7 @@ class _CurrentSession:
 
 
 class WriteSessions:
-    """The write sessions of one client, one for each shard. It hands out the sequence numbers that make writes
-    exactly-once, and is thread-safe.
-    """
+    """The sessions of one client, one for each shard. It is thread-safe."""
 
     def __init__(self, new_waiter: Callable[[], Waiter]) -> None:
         self._new_waiter = new_waiter
@@ -127,9 +117,7 @@ class WriteSessions:
             return waiter
 
     def can_take(self, shard: int) -> bool:
-        """Returns whether a write to `shard` could get a sequence number, or start to open a session, without
-        waiting.
-        """
+        """Returns whether `take` would let a write to `shard` go on without waiting."""
         with self._lock:
             state = self._by_shard.get(shard)
             if state is None or state.session is None:
@@ -137,9 +125,7 @@ class WriteSessions:
             return state.session.free_tickets() > 0
 
     def release(self, ticket: Ticket) -> None:
-        """Releases a write's sequence number, once its outcome is known or its caller has given up. Call it once for
-        each ticket.
-        """
+        """Releases a write's sequence number. It must be called once for each."""
         session, sequence = ticket
         with self._lock:
             session.in_flight.remove(sequence)
@@ -153,9 +139,7 @@ class WriteSessions:
                 state.wake(session.free_tickets())
 
     def stop_waiting(self, shard: int, waiter: Waiter) -> None:
-        """Removes a caller that no longer waits for a sequence number. If it was woken meanwhile, the next caller is
-        woken in its place.
-        """
+        """Removes a waiting caller. If it was woken meanwhile, the next caller is woken in its place."""
         with self._lock:
             state = self._by_shard.get(shard)
             if state is None:
@@ -189,9 +173,7 @@ class WriteSessions:
                 state.wake(len(state.waiters))
 
     def keep_only(self, shards: Container[int]) -> None:
-        """Forgets the sessions of all shards but `shards`, which own the slots now, and wakes the writes that wait for
-        the forgotten ones.
-        """
+        """Forgets the sessions of all shards but `shards`, and wakes the writes that wait for the forgotten ones."""
         with self._lock:
             for shard in [shard for shard in self._by_shard if shard not in shards]:
                 state = self._by_shard.pop(shard)
@@ -200,8 +182,6 @@ class WriteSessions:
     def on_interrupt(self) -> None:
         """Recovers from an exception such as `KeyboardInterrupt`, after which a write may never release its sequence
         number or finish opening a session, and would block later writes for ever.
-
-        It marks all sessions to be replaced once they run out of sequence numbers, and wakes all waiting callers.
         """
         with self._lock:
             for state in list(self._by_shard.values()):

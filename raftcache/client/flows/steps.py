@@ -31,9 +31,7 @@ RECHECK_EVERY_SECONDS = 0.5
 
 
 class Waiter(Protocol):
-    """An event that the client's logic can wait for: a `threading.Event` in the blocking client, an `asyncio.Event` in
-    the asyncio client.
-    """
+    """An event that a flow can wait for: a `threading.Event` or an `asyncio.Event`."""
 
     def set(self) -> None:
         """Sets the event, which wakes all threads or tasks that wait for it."""
@@ -44,9 +42,7 @@ class Waiter(Protocol):
 
 @dataclass(slots=True)
 class ClientCall:
-    """An instruction from the client's I/O-free logic to the code that does the I/O: send this request to this node,
-    and return the response or a `CallFailure`.
-    """
+    """The step that sends one request to one node."""
 
     endpoint: str
     """The node's address, as `host:port`."""
@@ -79,27 +75,21 @@ class ClientCall:
 
 @dataclass(slots=True)
 class ParallelCalls:
-    """An instruction from the client's I/O-free logic to the code that does the I/O: send these requests concurrently,
-    and return their responses or failures in the same order.
-    """
+    """The step that sends several requests concurrently."""
 
     calls: list[ClientCall]
 
 
 @dataclass(slots=True)
 class Pause:
-    """An instruction from the client's I/O-free logic to the code that does the I/O: sleep for `seconds`, for example
-    before a retry.
-    """
+    """The step that sleeps for `seconds`."""
 
     seconds: float
 
 
 @dataclass(slots=True)
 class WaitFor:
-    """An instruction from the client's I/O-free logic to the code that does the I/O: wait until the event `waiter` is
-    set, for at most `seconds`.
-    """
+    """The step that waits until `waiter` is set, for at most `seconds`."""
 
     waiter: Waiter
     seconds: float
@@ -107,7 +97,7 @@ class WaitFor:
 
 @dataclass(slots=True)
 class Shielded:
-    """An instruction to run `flow` to its end, even if the caller's task is cancelled. `shielded` makes it."""
+    """The step that runs `flow` to its end, even if the caller's task is cancelled. `shielded` makes it."""
 
     flow: "Flow[RaftCacheError | None]"
 

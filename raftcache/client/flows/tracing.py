@@ -41,9 +41,7 @@ class ClientTracer:
         return self._tracer is not None
 
     def start(self, operation: str) -> "ClientSpan":
-        """Starts the span of a call named `operation`, below the application's current span. `is_active` must have
-        returned True.
-        """
+        """Starts a span below the application's current one. `is_active` must have returned True."""
         api = _imported_api()
         assert api is not None
         attributes = {"db.system.name": "raftcache", "db.namespace": self._namespace, "db.operation.name": operation}
@@ -85,9 +83,7 @@ class ClientSpan:
             self._span.set_attribute("error.type", type(outcome).__qualname__)
 
     def end(self, endpoint: str, *, attempts: int = 1, operations: int = 1) -> None:
-        """Ends the span of a call that has sent `operations` operations, in `attempts` attempts. `endpoint` is the
-        `host:port` of the last node that it has used, or empty if there is none.
-        """
+        """Ends the span. `endpoint` is the `host:port` of the last node that the call has used, or empty."""
         span = self._span
         if span.is_recording():
             host, _, port = endpoint.rpartition(":")

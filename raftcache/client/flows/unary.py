@@ -67,9 +67,7 @@ def run_operation(
 
 
 def allows_stale(core: ClientCore, consistency: str | None) -> bool:
-    """Returns whether a read may be stale, by `consistency`, or by the client's default if that is None. Raises:
-    `ConfigError` for an unknown value.
-    """
+    """Returns whether a read may be stale; None means the client's default. Raises: `ConfigError` for a bad value."""
     if consistency is None:
         return core.options.consistency == "stale"
     check_consistency(consistency)
@@ -79,11 +77,9 @@ def allows_stale(core: ClientCore, consistency: str | None) -> bool:
 def send_with_retries(
     core: ClientCore, retry: RetryState, method: UnaryMethod, message: Any, slot: int, *, writes: bool, stale: bool
 ) -> Flow[Any]:
-    """Sends one request to the node that should serve the hash slot `slot`, retries it until the deadline, and returns
-    the response message.
+    """Sends one request to the shard of `slot`, retries it until the deadline, and returns the response. A write uses a
+    session if the client has them, and a `stale` read may go to any replica.
 
-    If the client uses sessions, a write gets a sequence number so that it is applied only once. A `stale` read may go
-    to any replica.
     Raises: `AmbiguousResult` if a write may have been applied; `DeadlineExceeded`; the node's error if no retry can
     help.
     """
@@ -104,9 +100,7 @@ def _in_span(core: ClientCore, retry: RetryState, method: UnaryMethod, flow: Flo
 def _send_attempts(
     core: ClientCore, retry: RetryState, method: UnaryMethod, message: Any, slot: int, *, writes: bool, stale: bool
 ) -> Flow[Any]:
-    """Sends attempts of one request for the hash slot `slot` until one succeeds, and returns its response message.
-    Raises: `RaftCacheError` at the deadline, or if no retry can help.
-    """
+    """Runs the retry loop of `send_with_retries`, and raises the same errors."""
     routes = core.routes
     # A request that names only a lease has no namespace.
     of_key = hasattr(message, "namespace")
@@ -179,9 +173,7 @@ def route_attempt(
     writes: bool,
     stale: bool = False,
 ) -> ClientCall:
-    """Picks the node that should serve `shard`, records it in `retry`, and returns the `ClientCall` that sends
-    `message` there as the request's next attempt.
-    """
+    """Picks the endpoint for `shard`, records it in `retry`, and returns the next attempt."""
     retry.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
     return make_attempt(core, retry, retry.endpoint, method, message, (shard,) if writes else ())
 
@@ -189,9 +181,7 @@ def route_attempt(
 def make_attempt(
     core: ClientCore, retry: RetryState, endpoint: str, method: UnaryMethod, message: Any, written: Collection[int]
 ) -> ClientCall:
-    """Begins an attempt of a call, and returns the request to send to `endpoint`. `written` has the shards that it
-    writes to, and is empty for a read.
-    """
+    """Begins an attempt and returns its step. `written` has the shards that it writes to, and is empty for a read."""
     routes = core.routes
     seconds = retry.start_attempt(writes=bool(written))
     call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_other_endpoints)
@@ -204,9 +194,7 @@ def make_attempt(
 
 
 def stamp(message: Any, ticket: Ticket) -> None:
-    """Writes the ticket's session id and sequence number into a write request, so that the shard applies it only
-    once.
-    """
+    """Writes the session id and the sequence numbers into a write request."""
     session, sequence = ticket
     target = message.stamp
     target.session, target.sequence, target.first_unacked = session.id, sequence, session.first_unacked
@@ -226,11 +214,8 @@ def _raise_if_closed(core: ClientCore, retry: RetryState, failure: CallFailure, 
 
 
 def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure | None]:
-    """Fetches the shard map (which shard owns each slot, and who leads it) from a node, and stores it for routing
-    requests.
-
-    Returns None, or the failure that keeps the caller's request from being sent. A failed fetch is ignored if the
-    client has an older map.
+    """Fetches and stores the shard map. Returns the failure, if any, that keeps the caller's request from being sent. A
+    failed fetch is ignored if the client has an older map.
     """
     routes = core.routes
     # Other calls use the old map meanwhile, if there is one.
@@ -253,10 +238,7 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
 def apply_shard_map(
     core: ClientCore, retry: RetryState, response: shard_map_pb2.ShardMapResponse
 ) -> Flow[CallFailure | None]:
-    """Checks a received shard map (which shard owns each slot, and who leads it), and stores it for routing requests.
-
-    Returns a failure if the cluster has no shards yet or is the wrong one, and otherwise None.
-    """
+    """Stores a received shard map. Returns a failure if the cluster has no shards yet or is the wrong one."""
     routes = core.routes
     if not response.shards:
         routes.needs_refresh = True
@@ -309,11 +291,8 @@ def _check_same_cluster(
 def take_ticket(
     core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int, slot: int
 ) -> Generator[Step, Any, Ticket | CallFailure]:
-    """Reserves a sequence number for a write in the client's session with `shard`, by which the shard deduplicates
-    retries.
-
-    It opens the session if there is none, and waits while too many of its writes are in flight. Returns a failure if
-    that does not succeed; the write has then not been sent.
+    """Reserves a sequence number in the session with `shard`. It opens the session if there is none, and waits while
+    the window is full. If it returns a failure, the write has not been sent.
     """
     if shard == NO_SHARD:
         core.routes.needs_refresh = True
@@ -343,9 +322,7 @@ def take_ticket(
 
 
 def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int) -> Flow[CallFailure | None]:
-    """Asks `shard` for a new session, in which retried writes are applied only once, and registers it in `sessions`.
-    Returns None, or the failure of the request.
-    """
+    """Opens a session with `shard` and registers it in `sessions`. Returns the failure, if any."""
     session_id = 0
     try:
         request = kv_pb2.OpenSessionRequest(shard=shard)
@@ -369,9 +346,8 @@ def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, 
 
 
 def close_sessions(core: ClientCore, idle: list[WriteSession]) -> Flow[None]:
-    """Tells the shards to forget the `idle` sessions that deduplicated this client's writes, when the client is closed.
-    It stops at the first failure, because shards eventually drop such sessions anyway. A shard that was removed after
-    a split is skipped.
+    """Closes the `idle` sessions, and skips shards that were removed after a split. It stops at the first failure,
+    because shards eventually drop such sessions anyway.
     """
     retry = RetryState(core, CLOSE_SECONDS)
     for session in idle:

@@ -19,9 +19,7 @@ _OPEN_CACHES: "weakref.WeakSet[LocalCache]" = weakref.WeakSet()
 
 
 class LocalCache:
-    """The copies of keys that one client keeps in this process, and the threads that keep them current. It implements
-    `ReadCache`, and is thread-safe.
-    """
+    """A thread-safe `ReadCache`: one client's copies, and the threads that keep them current."""
 
     def __init__(self, core: ClientCore, bytes_max: int) -> None:
         self._core = core
@@ -34,9 +32,7 @@ class LocalCache:
         _OPEN_CACHES.add(self)
 
     def on_miss(self, key: bytes) -> None:
-        """Counts a read of `key` that the cluster has answered, and fetches a copy in the background if the key is read
-        often.
-        """
+        """Counts a miss, and fetches a copy in the background if the key is read often."""
         store, routes = self._store, self._core.routes
         if self._is_closed or store.copy_bytes_max < COPY_OVERHEAD_BYTES:
             store.misses["disabled"] += 1
@@ -58,7 +54,6 @@ class LocalCache:
         )
 
     def stats(self) -> CacheStats:
-        """Returns the counts of hits and misses, and the current size of the cache."""
         return self._store.stats()
 
     def close(self) -> None:

@@ -50,9 +50,7 @@ class _PolledStream(StreamState):
 
 
 class CacheConnection:
-    """Fetches keys from one node into the client's cache, and drops them when the node asks. It does so in a background
-    thread, which runs only while it is needed.
-    """
+    """Fetches copies from one node and answers its recalls, in a thread that runs only while it is needed."""
 
     def __init__(self, core: ClientCore, endpoint: str, store: CopyStore, lock: threading.Lock) -> None:
         """Creates the connection to `endpoint` without dialing. `lock` guards the changes of `store`."""
@@ -108,9 +106,7 @@ class CacheConnection:
     # --- The background thread ----------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Runs the background thread, which fetches keys from the node and drops them on request. It replaces a broken
-        stream, and returns when the cache is idle or closed, or the node cannot be used.
-        """
+        """Serves one stream after another, until the cache is idle or closed, or the node cannot be used."""
         try:
             woken, self._waker = socket.socketpair()
             with woken, self._waker:

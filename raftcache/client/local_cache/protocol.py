@@ -15,13 +15,11 @@ from raftcache.v1.cache_pb2 import CacheHello, CacheRequest, CacheResponse
 FETCHES_MAX: Final = 4096
 """The most keys of one shard that a client has asked to cache without a response yet."""
 EXTENSIONS_PER_GRANT: Final = 3.2
-"""How many times within one granted period a client asks to use its cached keys for longer. By default that is every
-0.5 s, so two requests may be lost.
-"""
+"""How often a delegation is extended per grant. By default that is every 0.5 s, so two requests may be lost."""
 UNUSED_SECONDS_MAX: Final = 30.0
 """A client stops caching a shard's keys if it has read none for this long, so that the Raft group can quiesce."""
 RECALLED_SECONDS: Final = 1.0
-"""How long a key is not fetched again after the leader had it dropped for a write. The leader would refuse so long."""
+"""How long a recalled key is not fetched again. The leader would refuse it for that long."""
 
 
 class CacheProtocol:
@@ -100,9 +98,7 @@ class CacheProtocol:
                 self._end(delegation, "unavailable")  # A newer node has said something that may concern the copies.
 
     def take_requests(self) -> list[CacheRequest]:
-        """Removes and returns the requests to send now, in their order. They report dropped keys, fetch keys, or ask to
-        use cached copies for longer. It also gives up a shard's copies if none was read for `UNUSED_SECONDS_MAX`.
-        """
+        """Removes and returns the requests to send now, in their order. It also ends unused delegations."""
         now = self._store.now()
         for delegation in list(self._by_id.values()):
             if delegation.read:
@@ -125,16 +121,12 @@ class CacheProtocol:
         return min([delegation.extend_at for delegation in self._by_id.values()], default=math.inf)
 
     def end_all(self, reason: str) -> None:
-        """Drops all keys cached from this node, and queues the requests that tell it so. The statistics list the
-        resulting misses under `reason`.
-        """
+        """Ends all delegations of this node. The statistics list the resulting misses under `reason`."""
         for delegation in list(self._by_id.values()):
             self._end(delegation, reason)
 
     def _extend(self, delegation: HeldDelegation, now: float) -> None:
-        """Queues a request to use the copies of `delegation` for longer. If the leader needs to know which keys were
-        read, it lists those that have waited longest to be reported.
-        """
+        """Queues an extension of `delegation`, with the oldest unreported reads if the leader asks for them."""
         request = CacheRequest(delegation=delegation.id, shard=delegation.shard, extend_at=now)
         if delegation.reports_reads:
             request.read.extend(self._store.take_read(delegation, CACHE_LIST_KEYS_MAX))
@@ -146,9 +138,7 @@ class CacheProtocol:
         self._outbox.append(request)
 
     def _end(self, delegation: HeldDelegation, reason: str) -> None:
-        """Gives up `delegation`, the right to cache keys of one shard: drops those keys, and queues the request that
-        tells the shard's leader. The statistics list the resulting misses under `reason`.
-        """
+        """Drops the copies of `delegation` and queues its release. Resulting misses count under `reason`."""
         delegation.until = -math.inf
         del self._by_id[delegation.id], self._by_shard[delegation.shard]
         for key in [*sorted(delegation.keys), *delegation.fetching]:

@@ -36,7 +36,7 @@ SECOND_CHANCES_MAX: Final = 16
 
 
 class HeldDelegation:
-    """This client's right to answer reads from its copies of one shard's keys, and what it must still tell the leader."""
+    """This client's delegation for one shard, and the changes that it must still report to the leader."""
 
     def __init__(self, number: int, shard: int, now: float) -> None:
         self.id = number
@@ -111,9 +111,7 @@ class CopyStore:
     """The keys that one client has cached, within a limit on memory, and why it has not cached others."""
 
     def __init__(self, bytes_max: int, now: Callable[[], float]) -> None:
-        """Creates an empty store. `now` returns the seconds of a monotonic clock that keeps running while the machine
-        is suspended.
-        """
+        """`now` must return the seconds of a monotonic clock that keeps running while the machine is suspended."""
         self.now = now
         self._is_enabled = _flag_cleared_by_fork()
         self.copy_bytes_max = bytes_max * (100 - NOTES_PERCENT) // 100
@@ -130,9 +128,7 @@ class CopyStore:
         self._notes_max = min(NOTES_MAX, (bytes_max - self.copy_bytes_max) // NOTE_BYTES // 2 + 1)
 
     def lookup(self, key: str | bytes) -> Entry | Literal[False] | None:
-        """Returns the current entry of `key` from the cache, None if the key is known not to exist in the cluster, or
-        False for a cache miss.
-        """
+        """Returns the cached entry of `key`, None if the key is known to be absent, or False for a miss."""
         copy = self._by_text.get(key) if type(key) is str else self._copies.get(key) if type(key) is bytes else None
         if copy is None or not self._is_enabled[0]:
             return False
@@ -155,9 +151,7 @@ class CopyStore:
         self._is_enabled[0] = 0
 
     def on_miss(self, key: bytes) -> bool:
-        """Counts a cache miss of `key` under its cause, and returns whether to fetch the key into the cache now. A new
-        key is fetched at its second miss within `SECOND_MISS_SECONDS`.
-        """
+        """Counts a miss of `key` under its cause, and returns whether to fetch a copy now."""
         now, copy = self.now(), self._copies.get(key)
         if copy is not None:
             is_lapsed = -math.inf < copy.delegation.until <= now

@@ -28,9 +28,7 @@ SECRET_BYTES_MIN = 32
 SIGNATURE_BYTES = 32
 """The length of an HMAC-SHA256 signature. A secret must be at least as long (RFC 2104, section 3)."""
 _PURPOSE = b"raftcache pickle\0"
-"""A prefix that is signed with each pickle, so that other data signed with the same secret never passes for a
-pickle.
-"""
+"""A prefix that is signed with each pickle, so that other data signed with the secret never passes for one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,9 +108,7 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
 
 
 def _signature(secret: bytes, data: bytes) -> bytes:
-    """Returns the HMAC-SHA256 of the pickled `data` under `secret`, by which a reader verifies the value before it
-    unpickles it.
-    """
+    """Returns the HMAC-SHA256 of the pickled `data`."""
     return hmac.digest(secret, _PURPOSE + data, "sha256")
 
 
@@ -125,9 +121,7 @@ def _msgpack() -> ModuleType:
 
 
 def _unpack(data: bytes) -> Any:
-    """Decodes MessagePack. Raises: `ValueError` for bytes that are not valid, or that Python's types cannot
-    represent.
-    """
+    """Decodes MessagePack. Raises: `ValueError` if it is invalid, or Python's types cannot represent it."""
     try:
         return _msgpack().unpackb(data, strict_map_key=False)
     except TypeError as error:

@@ -36,7 +36,6 @@ class Credentials:
     token: Secret = ""
 
     def __bool__(self) -> bool:
-        """Returns whether a user, a password or a token is given."""
         return bool(self.user or self.password or self.token)
 
     def __repr__(self) -> str:
@@ -88,9 +87,7 @@ class Credentials:
 
 
 def _secret_bytes(kind: str, secret: Secret) -> bytes:
-    """Returns the current value of a `kind` of secret, "password" or "token". Raises: `ConfigError` if it is empty,
-    too long or of another type.
-    """
+    """Returns the current value of `secret`. Raises: `ConfigError` if it is empty, too long or of a wrong type."""
     value = secret() if callable(secret) else secret
     if isinstance(value, str):
         # Python reads an environment variable that is not UTF-8 with surrogates. An encoding error would quote it.
@@ -137,11 +134,7 @@ def secret_from_file(path: str | None, option: str) -> Secret:
 
 
 def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
-    """Returns the credentials in RAFTCACHE_USER, RAFTCACHE_PASSWORD and RAFTCACHE_TOKEN, or in the files that
-    RAFTCACHE_PASSWORD_FILE and RAFTCACHE_TOKEN_FILE name.
-
-    Raises: `ConfigError` if more than one secret is set, or its file is missing.
-    """
+    """Returns the credentials in the environment. Raises: `ConfigError` for several secrets, or a missing file."""
     if len(given := [name for name in SECRET_VARIABLES if environ.get(name)]) > 1:
         raise ConfigError(f"{' and '.join(given)} are set; set only one of them")
     password, token = (

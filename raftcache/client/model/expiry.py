@@ -30,9 +30,7 @@ def to_milliseconds(name: str, duration: Duration) -> int:
 
 
 def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool = False) -> None:
-    """Sets the expiry fields of a protobuf request from a caller's TTL arguments. Raises: `InvalidRequest` if they are
-    invalid or contradict each other.
-    """
+    """Sets the expiry fields of a request. Raises: `InvalidRequest` for invalid or contradictory arguments."""
     if keep_ttl and (sliding or ttl is not None):
         raise InvalidRequest("keep_ttl cannot be combined with ttl or sliding", metadata={"field": "keep_ttl"})
     if sliding:

@@ -69,9 +69,7 @@ def shorten_name(name: str) -> bytes:
 
 
 def tag_key(tag: str, prefix: str = "") -> bytes:
-    """Returns the key that represents an invalidation tag of `@cached` functions. It holds a random value, and deleting
-    it invalidates all results with that tag. The key begins with `prefix`.
-    """
+    """Returns the key that holds the token of a `@cached` tag. Deleting it invalidates all results with that tag."""
     return prefix.encode() + b"cached-tag:" + shorten_name(tag)
 
 

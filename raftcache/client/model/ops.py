@@ -79,9 +79,7 @@ class StreamMethod(NamedTuple, Generic[Request, Response]):
 
 
 class OperationKind(NamedTuple):
-    """Describes one type of operation, such as get or put: its gRPC method, whether it writes, and how to parse its
-    result.
-    """
+    """One type of operation, such as get or put."""
 
     field: str
     """The name of this operation's field in the protobuf messages `Operation` and `OperationResult`."""
@@ -188,9 +186,7 @@ def put(
 
 
 def _parse_put(response: kv_pb2.PutResponse, key: bytes) -> PutResult:
-    """Converts the protobuf response of a put to a `PutResult`. Raises: `ConditionFailed` if a condition of the put did
-    not hold.
-    """
+    """Parses the response of a put. Raises: `ConditionFailed`."""
     if not response.succeeded:
         raise _condition_failed(response, key)
     header = response.header
@@ -227,9 +223,7 @@ def delete(
 
 
 def _parse_delete(response: kv_pb2.DeleteResponse, key: bytes) -> DeleteResult:
-    """Converts the protobuf response of a delete to a `DeleteResult`. Raises: `ConditionFailed` if a condition of the
-    delete did not hold.
-    """
+    """Parses the response of a delete. Raises: `ConditionFailed`."""
     if not response.succeeded:
         raise _condition_failed(response, key)
     header = response.header
@@ -243,9 +237,7 @@ DELETE = OperationKind(
 
 
 def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
-    """Writes a lock's name and fencing token into the `guard` field of a request. Raises: `TypeError` if `guard` is no
-    `Guard`.
-    """
+    """Writes `guard` into a request. Raises: `TypeError` if it is no `Guard`."""
     if not isinstance(guard, Guard):
         raise TypeError(f"guard must be `lock.guard` or `Guard(name, token)`, not {guard!r}")
     message.lock, message.token = encode_key(guard.lock), check_integer("token", guard.token, lo=1)
@@ -258,9 +250,7 @@ def _fill_key_conditions(
     if_version: int | None,
     if_revision: int | None,
 ) -> None:
-    """Adds the `if_...` arguments of a put or delete to its request, as conditions on its own key. `add` appends an
-    empty condition.
-    """
+    """Turns the `if_...` arguments of a put or delete into conditions. `add` appends an empty one to the request."""
     if if_absent or if_exists:
         if if_absent and if_exists:
             raise InvalidRequest("if_absent and if_exists cannot be combined")
@@ -276,9 +266,7 @@ def _condition_failed(
     key: bytes,
     what: str = "a condition",
 ) -> ConditionFailed:
-    """Builds the `ConditionFailed` error for a write that was refused, with the stored entry from its response. `what`
-    names the failed check.
-    """
+    """Returns the error of a refused write, with the stored entry. `what` names the failed check."""
     current = parse_entry(response.current) if response.HasField("current") else None
     stored = f"it has version {current.version}, revision {current.revision}" if current else "it is absent"
     error = ConditionFailed(f"{what} on {key!r} does not hold: {stored}; nothing was changed", current=current)
@@ -317,9 +305,7 @@ def cas(
 
 
 def _parse_cas(response: kv_pb2.CompareAndSwapResponse, _: bytes) -> CasResult:
-    """Converts the protobuf response of a compare-and-swap to a `CasResult`, which says whether the value was
-    written.
-    """
+    """Parses the response of a compare-and-swap."""
     current = parse_entry(response.current) if response.HasField("current") else None
     return CasResult(response.succeeded, current, response.header.revision, response.header.shard)
 
@@ -368,9 +354,7 @@ def incr(
 
 
 def _parse_incr(response: kv_pb2.IncrementResponse, key: bytes) -> int:
-    """Returns the counter's new value from the protobuf response of an increment. Raises: `ConditionFailed` if the sum
-    would have passed the minimum or maximum.
-    """
+    """Returns the counter's new value. Raises: `ConditionFailed` if it would have passed a bound."""
     if response.out_of_bounds:
         raise _condition_failed(response, key, "the bound")
     return response.value
@@ -436,9 +420,7 @@ def ttl(key: str | bytes) -> Operation[float | None]:
 
 
 def _parse_ttl(response: kv_pb2.TimeToLiveResponse, _: bytes) -> float | None:
-    """Returns the key's remaining seconds from the protobuf response of a TTL query: `math.inf` if it has no TTL, and
-    None if it does not exist.
-    """
+    """Returns the key's remaining seconds: `math.inf` if it has no TTL, and None if it does not exist."""
     return parse_entry(response.entry).ttl if response.HasField("entry") else None
 
 
@@ -476,9 +458,7 @@ def _return_previous(kind: OperationKind, write: Operation[Any]) -> Operation[En
 
 
 def _parse_previous(response: Any, _: bytes) -> Entry | None:
-    """Returns the entry that the key had before a write, from the write's protobuf response, or None if the key did not
-    exist.
-    """
+    """Returns the entry that the key had before a write, or None if it did not exist."""
     return parse_entry(response.previous) if response.HasField("previous") else None
 
 
@@ -557,9 +537,7 @@ def txn(
 
 
 def _parse_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
-    """Converts a transaction's response to a `TxnResult`. `kinds` lists the types of the operations in the branches
-    "then" and "otherwise".
-    """
+    """Parses the response of a transaction. `kinds` lists the types of the operations in each branch."""
     results: list[OperationValue] = []
     for kind, item in zip(kinds["then" if response.succeeded else "otherwise"], response.results, strict=False):
         name = item.WhichOneof("result")
@@ -586,9 +564,7 @@ TXN = OperationKind(
 
 
 def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
-    """Copies an operation's request into `message`, an element of a batch, pipeline or transaction. Returns the copy,
-    so that the caller can add a session id and sequence number to it.
-    """
+    """Copies an operation into an element of a batch, pipeline or transaction, and returns the copied request."""
     copy = getattr(message, operation.kind.field)
     copy.CopyFrom(operation.message)
     return copy
@@ -615,9 +591,7 @@ def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
 
 
 def age_seconds(age_ms: int) -> float:
-    """Converts the staleness in a response header to seconds. The result is infinite if the replica does not know
-    it.
-    """
+    """Converts the staleness in a response header to seconds, or to infinity if it is unknown."""
     return math.inf if age_ms >= AGE_UNKNOWN_MS else age_ms / 1000
 
 

@@ -155,16 +155,12 @@ class ClientOptions:
             )
 
     def resolve_timeout(self, timeout: float | None) -> float:
-        """Returns the timeout of one call in seconds: `timeout`, or the client's default if that is None. Raises:
-        `InvalidRequest`.
-        """
+        """Returns `timeout` in seconds, or the client's default for None. Raises: `InvalidRequest`."""
         return self.timeout if timeout is None else check_seconds("timeout", timeout)
 
 
 def request_metadata(cluster: str, authorization: str) -> tuple[tuple[str, str], ...]:
-    """Returns the gRPC metadata of a request: the cluster id and the credentials unless they are empty, and the
-    maximum response size.
-    """
+    """Returns the gRPC metadata of a request. An empty `cluster` or `authorization` is left out."""
     meant = ((CLUSTER_FIELD.decode(), cluster),) if cluster else ()
     signed_in = (("authorization", authorization),) if authorization else ()
     return (*meant, *signed_in, (REPLY_BYTES_FIELD.decode(), str(RESPONSE_BYTES_MAX)))

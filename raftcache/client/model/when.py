@@ -55,19 +55,15 @@ class _NumberOperand:
         self._target = target
 
     def __eq__(self, number: int) -> Condition:  # type: ignore[override]
-        """Returns the transaction condition that the key's version or revision equals `number`."""
         return Condition(self._key, self._target, "==", check_integer(self._target, number, hi=UINT64_MAX))
 
     def __ne__(self, number: int) -> Condition:  # type: ignore[override]
-        """Returns the transaction condition that the key's version or revision differs from `number`."""
         return Condition(self._key, self._target, "!=", check_integer(self._target, number, hi=UINT64_MAX))
 
     def __gt__(self, number: int) -> Condition:
-        """Returns the transaction condition that the key's version or revision is greater than `number`."""
         return Condition(self._key, self._target, ">", check_integer(self._target, number, hi=UINT64_MAX))
 
     def __lt__(self, number: int) -> Condition:
-        """Returns the transaction condition that the key's version or revision is less than `number`."""
         return Condition(self._key, self._target, "<", check_integer(self._target, number, hi=UINT64_MAX))
 
 
@@ -81,19 +77,15 @@ class _ValueOperand:
         self._key = key
 
     def __eq__(self, value: bytes) -> Condition:  # type: ignore[override]
-        """Returns the transaction condition that the key's value equals `value`."""
         return Condition(self._key, "value", "==", encode_value(value))
 
     def __ne__(self, value: bytes) -> Condition:  # type: ignore[override]
-        """Returns the transaction condition that the key's value differs from `value`."""
         return Condition(self._key, "value", "!=", encode_value(value))
 
     def __gt__(self, value: bytes) -> Condition:
-        """Returns the transaction condition that the key's value sorts after `value`, byte by byte."""
         return Condition(self._key, "value", ">", encode_value(value))
 
     def __lt__(self, value: bytes) -> Condition:
-        """Returns the transaction condition that the key's value sorts before `value`, byte by byte."""
         return Condition(self._key, "value", "<", encode_value(value))
 
 

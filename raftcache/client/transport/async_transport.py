@@ -26,18 +26,13 @@ class TaskCall(PendingCall):
         self.future = future
 
     def settle(self, outcome: CallOutcome) -> None:
-        """Completes the future that the calling task awaits with the response bytes or the failure, unless it was
-        cancelled.
-        """
         # The task may have been cancelled in this same event-loop iteration, and will abandon the call.
         if not self.future.done():
             self.future.set_result(outcome)
 
 
 class AsyncMessageStream(Generic[Request, Response]):
-    """A bidirectional stream of protobuf messages for asyncio, which it encodes and parses on top of an
-    `Http2ByteStream`.
-    """
+    """A bidirectional stream of protobuf messages on top of an `Http2ByteStream`."""
 
     def __init__(self, stream: Http2ByteStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
@@ -55,9 +50,7 @@ class AsyncMessageStream(Generic[Request, Response]):
         return await self._stream.write(request.SerializeToString())
 
     async def read(self) -> Response | None:
-        """Waits for the next response and returns it, or None if the stream has ended. A malformed response cancels the
-        stream.
-        """
+        """Waits for the next response, or returns None at the stream's end. A malformed one cancels the stream."""
         data = await self._stream.read()
         if data is not None:
             try:
@@ -68,9 +61,7 @@ class AsyncMessageStream(Generic[Request, Response]):
 
 
 class AsyncTransport:
-    """Sends the gRPC calls and streams of an `AsyncClient` on one event loop. It creates its connections at the first
-    call.
-    """
+    """Sends the calls and streams of an `AsyncClient` on one event loop. It connects at the first call."""
 
     def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop) -> None:
         self._tls = options.tls
@@ -108,16 +99,12 @@ class AsyncTransport:
     async def open_stream(
         self, endpoint: str, method: StreamMethod[Request, Response], cluster: str, authorization: str = ""
     ) -> AsyncMessageStream[Request, Response]:
-        """Opens a bidirectional stream of `method` to `endpoint`. `cluster` is the id of the cluster that the node must
-        belong to, and `authorization` the header with the credentials. Raises: `ConfigError`, `ClientClosed`.
-        """
+        """Opens a bidirectional stream to a node of the cluster `cluster`. Raises: `ConfigError`, `ClientClosed`."""
         channels = self._channels or await self._open_channels()
         return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster, authorization), method)
 
     async def channels(self) -> Http2Channels:
-        """Returns the transport's connections to the nodes, and creates them on first use. Raises: `ConfigError`,
-        `ClientClosed`.
-        """
+        """Returns the channels, and creates them on first use. Raises: `ConfigError`, `ClientClosed`."""
         return self._channels or await self._open_channels()
 
     async def close(self) -> None:
@@ -128,9 +115,7 @@ class AsyncTransport:
             await guard.aclose()
 
     async def _open_channels(self) -> Http2Channels:
-        """Creates and returns the object that holds the connections, and arranges for it to be closed when the event
-        loop ends. Raises: `ConfigError`, `ClientClosed`.
-        """
+        """Creates the channels, to be closed when the event loop ends. Raises: `ConfigError`, `ClientClosed`."""
         if self._closed:
             raise ClientClosed("the client is closed")
         channels = self._channels = Http2Channels(self._tls, self._loop)

@@ -54,11 +54,7 @@ class Http2Channel:
         tls: ReloadableTls | None,
         on_silent: Callable[[], None],
     ) -> None:
-        """Creates the set of HTTP/2 connections to the node at `endpoint`, which is empty until a call needs one.
-
-        `deadlines` enforces the calls' timeouts. `on_silent` is called when the node does not acknowledge a PING in
-        time.
-        """
+        """`on_silent` is called when the node does not acknowledge a PING in time."""
         self._report_silence = on_silent
         self.authority = endpoint
         self.scheme = "http" if tls is None else "https"
@@ -78,14 +74,10 @@ class Http2Channel:
         self._dialling: asyncio.Task[None] | None = None
         self._history = reconnect.DialHistory()
         self._failover_timer: asyncio.TimerHandle | None = None
-        """The timer that runs while the first connection is being made. When it fires, waiting calls fail over to other
-        endpoints.
-        """
+        """The timer at which calls that wait for the first connection fail over to other endpoints."""
 
     def start(self, call: Exchange) -> None:
-        """Sends a call, now or when a connection has a free stream. It fails the call at once if the endpoint is known
-        to be unreachable.
-        """
+        """Sends a call as soon as a stream is free, or fails it at once if the endpoint is known to be unreachable."""
         if call.timeout is not None and call.timeout <= 0:
             call.fail(attempt_timed_out(call.endpoint, sent=False))
             return
@@ -154,9 +146,7 @@ class Http2Channel:
                 self._dial()
 
     def on_silent(self, connection: AsyncioConnection) -> None:
-        """Marks the endpoint as unresponsive because `connection` has missed a PING, and stops using that
-        connection.
-        """
+        """Marks the endpoint as unresponsive, and stops using `connection`, which has missed a PING."""
         self._history.unresponsive = True
         self.on_draining(connection)
         self._report_silence()
@@ -169,9 +159,7 @@ class Http2Channel:
     # --- Dialling -----------------------------------------------------------------------------------------------------
 
     def _dial(self) -> None:
-        """Starts a task that connects to the endpoint, unless one is running or there are `CONNECTIONS_MAX`
-        connections.
-        """
+        """Starts a task that connects, unless one is running or there are `CONNECTIONS_MAX` connections."""
         if self._dialling is None and len(self._connections) < CONNECTIONS_MAX:
             # There is no TaskGroup, because no coroutine lives as long as the channel. The task is held here, and has a
             # timeout.
@@ -180,17 +168,13 @@ class Http2Channel:
                 self._failover_timer = self.loop.call_later(reconnect.FAILOVER_DELAY_SECONDS, self._on_failover_timer)
 
     def _on_failover_timer(self) -> None:
-        """Fails the waiting calls that can go to another endpoint, if there is still no connection after
-        `FAILOVER_DELAY_SECONDS`.
-        """
+        """Fails the waiting calls that can go to another endpoint, if there is still no connection."""
         if not self._connections:
             self._history.unresponsive = True
             self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
     async def _connect(self) -> None:
-        """Makes one attempt to connect to the endpoint. It starts the waiting calls on the new connection, or records
-        the failure.
-        """
+        """Makes one attempt to connect, and starts the waiting calls or records the failure."""
         connection: AsyncioConnection | None = None
         try:
             async with asyncio.timeout(reconnect.CONNECT_SECONDS):
@@ -257,9 +241,7 @@ class Http2Channels:
         self._closed = False
 
     def start(self, call: Exchange) -> None:
-        """Sends a gRPC call or opens a stream on a connection to `call.endpoint`, which is made if necessary. It does
-        not wait: `call.settle` gets the outcome.
-        """
+        """Starts a call or stream on the channel of its endpoint. It does not wait: `call.settle` gets the outcome."""
         channel = self._channels.get(call.endpoint)
         if channel is None:
             if self._closed:
@@ -271,9 +253,7 @@ class Http2Channels:
         channel.start(call)
 
     def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> Http2ByteStream:
-        """Opens a bidirectional stream of the gRPC method `path` to `endpoint`. `cluster` is the id of the cluster that
-        the node must belong to, and `authorization` the header with the credentials.
-        """
+        """Opens a bidirectional stream of the gRPC method `path` to a node of the cluster `cluster`."""
         stream = Http2ByteStream(endpoint, path, cluster, authorization)
         self.start(stream)
         return stream
@@ -289,8 +269,6 @@ class Http2Channels:
         self._deadlines.stop()
 
     def _close_idle(self) -> None:
-        """Closes the connections without calls to all nodes, after one connection has missed a PING: a firewall that
-        dropped one has probably dropped them all.
-        """
+        """Closes the idle connections to all nodes, after one connection has missed a PING."""
         for channel in self._channels.values():
             channel.close_idle()

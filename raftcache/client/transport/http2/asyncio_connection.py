@@ -33,9 +33,7 @@ through hundreds of calls. At 64 outstanding reads that cost more than a third o
 
 
 class OwningChannel(Protocol):
-    """The interface of the object that manages all HTTP/2 connections to one node. A connection reads its settings from
-    it, and tells it when it opens, can take more calls, stops responding or closes.
-    """
+    """The channel from which a connection takes its settings, and to which it reports changes of its state."""
 
     scheme: str
     authority: str
@@ -65,9 +63,7 @@ class OwningChannel(Protocol):
 
 
 class AsyncioConnection(ConnectionState, asyncio.Protocol):
-    """One HTTP/2 connection to a node, as an asyncio protocol. It reports changes of its state to the channel that
-    created it.
-    """
+    """One HTTP/2 connection to a node, as an asyncio protocol."""
 
     def __init__(self, channel: OwningChannel) -> None:
         super().__init__(channel.scheme, channel.authority, channel.clock)
@@ -110,23 +106,19 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self._loop.call_soon(self.flush)
 
     def detach(self, call: Exchange) -> None:
-        """Marks a call as ended, detaches it from its closed HTTP/2 stream, and cancels its timeout."""
+        """Detaches the call, and also cancels its timeout."""
         ConnectionState.detach(self, call)
         self.channel.deadlines.discard(call)
 
     def abandon(self, call: Exchange) -> None:
-        """Resets the HTTP/2 stream of a call for which nobody waits any more, and lets a waiting call use the freed
-        stream.
-        """
+        """Abandons the call, and lets a waiting call use the freed stream."""
         super().abandon(call)
         self.channel.dispatch_waiting(self)
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Starts HTTP/2 on the newly connected socket: sends the preface and starts the keepalive timer. It aborts a
-        TLS connection that has not negotiated HTTP/2.
-        """
+        """Starts HTTP/2 and the keepalive timer, or aborts a TLS connection that has not negotiated HTTP/2."""
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
         self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
@@ -141,9 +133,6 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self.flush()
 
     def data_received(self, data: bytes) -> None:
-        """Processes bytes from the node: completes the calls whose responses they hold, starts waiting calls on freed
-        streams, and sends any queued frames.
-        """
         if self.ended:
             return
         self.receive(data)
@@ -154,20 +143,13 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self.flush()
 
     def pause_writing(self) -> None:
-        """Holds back further request data, because asyncio reports that the socket's write buffer is full."""
         self.http2.sender.set_writable(False)
 
     def resume_writing(self) -> None:
-        """Sends the request data that was held back, because asyncio reports that the socket's write buffer has
-        drained.
-        """
         self.http2.sender.set_writable(True)
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fails all calls on the connection after its socket has closed, stops its timer, and tells its owner to forget
-        it.
-        """
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
@@ -185,9 +167,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._write()
 
     def _write(self) -> None:
-        """Writes the queued bytes, and closes the socket if the connection has ended or has finished its last call
-        after a GOAWAY.
-        """
+        """Writes the queued bytes, and closes the socket if the connection has ended or is fully drained."""
         transport = self._transport
         if transport is None or not self._is_usable():
             return
@@ -221,31 +201,24 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self._transport.abort()
 
     def _on_draining(self) -> None:
-        """Tells the connection's owner to give it no more calls, because it has received a GOAWAY or has ended."""
         self.channel.on_draining(self)
 
     # --- Silence ------------------------------------------------------------------------------------------------------
 
     def _on_silent(self) -> None:
-        """Tells the connection's owner that the node has not acknowledged a PING in time, and schedules a write, which
-        closes the socket if no call is left on it.
-        """
+        """Tells the channel, and schedules a write, which closes the socket if no call is left on it."""
         self.channel.on_silent(self)
         self.schedule_write()
 
     def _set_timer(self, seconds: float, *, idle: bool) -> None:
-        """Schedules the next check of the node's liveness in `seconds`. `idle` says that no response is expected until
-        then.
-        """
+        """Schedules the next liveness check. `idle` says that no response is expected until then."""
         if self._timer is not None:
             self._timer.cancel()
         self._idle = idle
         self._timer = self._loop.call_later(seconds, self._on_timer)
 
     def _on_timer(self) -> None:
-        """Schedules the check of the node's liveness after a short delay. The event loop reads the socket meanwhile,
-        where the acknowledgement of a PING may be waiting.
-        """
+        """Runs the liveness check after `CHECK_DELAY_SECONDS`."""
         self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check)
 
     def _check(self) -> None:

@@ -8,9 +8,7 @@ from raftcache.client.transport.http2.stream_state import StreamState
 
 
 class Http2ByteStream(StreamState):
-    """A bidirectional gRPC stream of messages as bytes over the client's own HTTP/2, for asyncio. One task may write
-    and one may read, both on the event loop of its connection.
-    """
+    """A gRPC stream of serialised messages. One task may write and one may read, both on the connection's loop."""
 
     __slots__ = ("_reading", "_writing")
 
@@ -37,11 +35,9 @@ class Http2ByteStream(StreamState):
         return message
 
     def on_sent(self) -> None:
-        """Wakes the task that waits in `write`, because the queued messages were sent or the stream has ended."""
         _wake(self._writing)
 
     def on_readable(self) -> None:
-        """Wakes the task that waits in `read`, because a message may have arrived or the stream has ended."""
         _wake(self._reading)
 
 

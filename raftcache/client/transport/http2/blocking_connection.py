@@ -88,9 +88,7 @@ class BlockingConnection(ConnectionState):
             self._fail(error)
 
     def read(self) -> bool:
-        """Reads once from the socket without blocking, and processes the bytes. Returns whether bytes arrived and the
-        connection is still open.
-        """
+        """Processes one non-blocking read. Returns whether bytes arrived and the connection is still open."""
         if not self._is_usable():
             self.close("the connection belongs to the parent process")
             return False
@@ -133,20 +131,15 @@ class BlockingConnection(ConnectionState):
         self.close(describe_connection_error(error) or "the connection was closed", error_class_of(error))
 
     def _is_usable(self) -> bool:
-        """Returns whether the socket may be used: the connection is not closed, and was not inherited through a
-        fork.
-        """
+        """Returns whether the connection is open, and was not inherited through a fork."""
         return not self.closed and self._process_id == os.getpid()
 
     def _on_silent(self) -> None:
-        """Tells the connection pool that the node has not acknowledged a PING on this connection in time."""
         self._report_silence(self)
 
 
 def poll_sockets(readable: Sequence[socket.socket], writable: Sequence[socket.socket], seconds: float) -> list[int]:
-    """Blocks for at most `seconds` until a socket is ready or has failed. Returns the file descriptors of all such
-    sockets.
-    """
+    """Waits up to `seconds` for sockets to become ready or fail, and returns their file descriptors."""
     seconds = max(seconds, 0.0)
     if not hasattr(select, "poll"):  # Windows and eventlet have none
         ready = select.select(readable, writable, writable, seconds)
@@ -198,12 +191,8 @@ def open_connection(
 def _connected_socket(
     endpoint: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float], *, failed_before: int
 ) -> socket.socket:
-    """Connects to `endpoint` (`host:port`), does the TLS handshake if `tls` is given, and returns a non-blocking
-    socket.
-
-    If the host has several addresses, they are tried concurrently with staggered starts. `failed_before` is the number
-    of earlier failed attempts; it rotates the addresses, so that each retry begins with another one. `seconds_left()`
-    returns the time until the deadline.
+    """Returns a non-blocking socket that is connected to `endpoint`, after the TLS handshake if `tls` is given. The
+    host's addresses are rotated by `failed_before`, so that each retry begins with another one.
 
     Raises: `OSError` if connecting fails or times out; `ValueError` or `OverflowError` if `endpoint` is malformed.
     """
@@ -233,11 +222,7 @@ def _connected_socket(
 
 
 def _await_settings(connection: BlockingConnection, seconds_left: Callable[[], float]) -> None:
-    """Does the HTTP/2 handshake on a new connection: sends the client's preface, and blocks until the node's first
-    SETTINGS frame arrives.
-
-    Raises: `OSError` if the connection closes, or if the time that `seconds_left()` reports runs out.
-    """
+    """Sends the HTTP/2 preface and waits for the node's SETTINGS. Raises: `OSError` on a disconnect or timeout."""
     connection.write()
     while not (connection.http2.settings_received or connection.closed):
         poll_sockets([connection.socket], (), seconds_left())
@@ -290,9 +275,7 @@ def _first_to_connect(waiting: deque[tuple[int, object]], seconds_left: Callable
 
 
 def _start_connecting(family: int, address: object) -> socket.socket:
-    """Returns a new non-blocking socket that has begun a TCP connection to `address`. Raises: `OSError` if that fails
-    at once.
-    """
+    """Returns a non-blocking socket that is connecting to `address`. Raises: `OSError` if that fails at once."""
     started = socket.socket(family, socket.SOCK_STREAM)
     started.setblocking(False)
     code = started.connect_ex(address)  # type: ignore[arg-type] # as `getaddrinfo` gave it

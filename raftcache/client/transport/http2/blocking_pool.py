@@ -60,9 +60,7 @@ _CLIENT_CLOSED: Final = "the client was closed"
 
 @dataclass(slots=True)
 class PoolContext:
-    """The state that a blocking client's connection pools, one for each node, share: the clock, the TLS context, when a
-    PING was last missed, and whether the client is closed.
-    """
+    """The state that all pools of one client share."""
 
     clock: Clock
     tls: ReloadableTls | None
@@ -131,8 +129,7 @@ class BlockingPool:
     # --- Shared connections -------------------------------------------------------------------------------------------
 
     def submit(self, call: Exchange) -> None:
-        """Sends a call or opens a stream on a connection that is shared with other callers, as soon as one has a free
-        HTTP/2 stream.
+        """Starts a call or stream on a shared connection, as soon as one has a free HTTP/2 stream.
 
         Until then its caller must call `check_waiting` now and then. Timeouts are the caller's to enforce.
         """
@@ -148,9 +145,7 @@ class BlockingPool:
             self._dispatch()
 
     def update_call(self, call: Exchange, change: Callable[[], None]) -> None:
-        """Calls `change`, a function that modifies the gRPC call `call` (for example by cancelling it), under the
-        pool's lock. Any HTTP/2 frames that it queues are then sent.
-        """
+        """Runs `change`, which modifies `call`, under the pool's lock. The frames that it queues are then sent."""
         with self.lock:
             connection = call.connection
             if isinstance(connection, BlockingConnection) and connection in self._shared:
@@ -168,9 +163,7 @@ class BlockingPool:
             self._fail_waiting(None)
 
     def _dispatch(self) -> None:
-        """Starts waiting calls on connections that have a free stream. For the rest it connects, or fails them if the
-        endpoint is unreachable.
-        """
+        """Starts waiting calls on free streams. For the rest it dials, or fails them if the node is unreachable."""
         if self._context.closed:
             self._fail_waiting(None)
         waiting = self._waiting
@@ -195,10 +188,8 @@ class BlockingPool:
             self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
     def _update_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
-        """Calls `change`, a function that modifies a connection which several threads share, and wakes that
-        connection's I/O thread to send the queued frames.
-
-        The calls of many threads thus leave in one write. If `change` raises, the connection is closed.
+        """Runs `change` on a shared connection and wakes its thread, so that the calls of many threads leave in one
+        write. If `change` raises, the connection is closed.
         """
         try:
             change()
@@ -239,9 +230,7 @@ class BlockingPool:
         return None
 
     def _serve(self, connection: BlockingConnection, woken: socket.socket) -> None:
-        """Reads and writes a shared connection in a background thread, until it has no calls left. A byte on `woken`
-        wakes the thread.
-        """
+        """Serves a shared connection in its thread until it has no calls left. A byte on `woken` wakes the thread."""
         try:
             while True:
                 with self.lock:
@@ -272,9 +261,7 @@ class BlockingPool:
             raise
 
     def _unshare(self, connection: BlockingConnection, woken: socket.socket) -> None:
-        """Stops treating a connection as one that several threads share, because its background I/O thread ends or
-        could not start. It closes the socket pair that woke that thread, of which `woken` is the reading end.
-        """
+        """Stops sharing `connection`, and closes the socket pair that woke its thread."""
         woken.close()
         self._woken.discard(connection)
         if (wake := self._shared.pop(connection, None)) is not None:
@@ -296,9 +283,7 @@ class BlockingPool:
             self._dispatch()
 
     def _is_usable(self, connection: BlockingConnection, now_ns: int) -> bool:
-        """Returns whether an idle connection can take calls at the monotonic time `now_ns`. It first reads what has
-        arrived, because the node may have closed it.
-        """
+        """Returns whether an idle connection can take calls. It reads first, because the node may have closed it."""
         received_ns = connection.last_received_ns
         if received_ns < self._context.silence_ns or now_ns - received_ns > IDLE_SECONDS_MAX * NS_PER_SECOND:
             return False
@@ -309,9 +294,7 @@ class BlockingPool:
         return connection.http2.streams_available > 0
 
     def _on_silent(self, connection: BlockingConnection) -> None:
-        """Records that a connection has missed a PING, so that the endpoint counts as unresponsive and idle connections
-        are discarded.
-        """
+        """Marks the endpoint as unresponsive, and the idle connections of all pools as unusable."""
         self._context.silence_ns = self._clock.monotonic_ns()
         self._history.unresponsive = True
 
@@ -324,9 +307,7 @@ class BlockingPool:
     # --- Connecting ---------------------------------------------------------------------------------------------------
 
     def _maybe_dial(self) -> None:
-        """Starts a thread that connects to the endpoint, unless one is running, the pool is full, or the backoff has
-        not ended.
-        """
+        """Starts a thread that connects, unless one is running, the pool is full, or the backoff has not ended."""
         history, now_ns = self._history, self._clock.monotonic_ns()
         if self._dialling_ns is not None:
             seconds = (now_ns - self._dialling_ns) / NS_PER_SECOND
@@ -344,9 +325,7 @@ class BlockingPool:
                 history.on_failed(reconnect.DialFailure("the system has no thread left"), now_ns)
 
     def _dial(self, began_ns: int) -> None:
-        """Makes one attempt to connect, in a background thread. It adds the connection to the pool or records the
-        failure.
-        """
+        """Makes one attempt to connect, in a background thread, and records its outcome."""
         outcome = open_connection(
             self._endpoint, self._context.tls, self._clock, self._on_silent, failed_before=self._history.failures
         )
@@ -365,9 +344,7 @@ class BlockingPool:
                 self._dispatch()
 
     def _start_thread(self, work: Callable[[], None]) -> bool:
-        """Runs `work` in a new daemon thread. Returns False if the system has no thread left, or the interpreter is
-        exiting.
-        """
+        """Runs `work` in a daemon thread. Returns False if no thread is left, or the interpreter is exiting."""
         try:
             threading.Thread(target=work, name="raftcache-client", daemon=True).start()
         except RuntimeError:

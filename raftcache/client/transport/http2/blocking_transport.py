@@ -50,10 +50,9 @@ class BlockingTransport:
         weakref.finalize(self, _disconnect, self._pools, self._process_id)
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
-        """Sends one gRPC request, blocks, and returns the response message or a `CallFailure`.
+        """Sends a call, and returns the response message or a `CallFailure`. `run` runs the flows of `call.recheck`.
 
-        While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
-        changed. Raises: `ConfigError` if the TLS files cannot be used; `ClientClosed` in a forked child.
+        Raises: `ConfigError` if the TLS files cannot be used; `ClientClosed` in a forked child.
         """
         now_ns = self._clock.monotonic_ns()
         pool = self._pool(call.endpoint)
@@ -78,9 +77,7 @@ class BlockingTransport:
         return parse_response(call, one.outcome)
 
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
-        """Sends several gRPC requests concurrently, blocks until all have ended, and returns the response message or
-        `CallFailure` of each, in order.
-        """
+        """Sends several calls concurrently, and returns the response message or `CallFailure` of each, in order."""
         now_ns = self._clock.monotonic_ns()
         started = [_BlockingCall(call, self._pool(call.endpoint), now_ns) for call in calls]
         checked_out: dict[BlockingPool, BlockingConnection] = {}
@@ -102,9 +99,7 @@ class BlockingTransport:
         return [parse_response(one.call, one.outcome) for one in started if one.outcome is not None]
 
     def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> BlockingStream:
-        """Opens a bidirectional stream of the gRPC method `path` to `endpoint`, without blocking. `cluster` is the id
-        of the cluster that the node must belong to, and `authorization` the header with the credentials.
-        """
+        """Opens a stream of the gRPC method `path` to a node of the cluster `cluster`, without blocking."""
         pool = self._pool(endpoint)
         stream = BlockingStream(pool, endpoint, path, cluster, authorization)
         pool.submit(stream)
@@ -135,9 +130,7 @@ class BlockingTransport:
     def _wait(
         self, waiting: list[_BlockingCall], checked_out: dict[BlockingPool, BlockingConnection], run: RunFlow | None
     ) -> None:
-        """Blocks until there is network activity or a timer of one of the `waiting` calls is due, then ends those that
-        have timed out.
-        """
+        """Blocks until there is network activity or a call's timer is due, then ends the calls that have timed out."""
         now_ns = self._clock.monotonic_ns()
         seconds = PING_AFTER_SECONDS
         for one in waiting:
@@ -154,9 +147,7 @@ class BlockingTransport:
                 self._check_timeout(one, run)
 
     def _exchange(self, connections: list[BlockingConnection], seconds: float) -> None:
-        """Sends the queued bytes of connections that this thread has checked out, waits at most `seconds`, and
-        processes what has arrived.
-        """
+        """Writes to the checked-out `connections`, waits at most `seconds`, and processes what has arrived."""
         readable, writable = [], []
         for connection in connections:
             connection.write()
@@ -176,9 +167,7 @@ class BlockingTransport:
                 connection.check_silence(now_ns)
 
     def _check_timeout(self, one: _BlockingCall, run: RunFlow | None) -> None:
-        """Fails the unfinished call `one` as timed out if its deadline has passed. A slow write also fails if its
-        periodic check, which `run` executes, finds that the shard's leader has changed.
-        """
+        """Fails the call as timed out if its deadline has passed, or its recheck finds that the leader has changed."""
         if one.connection is None:
             one.pool.check_waiting()
         now_ns = self._clock.monotonic_ns()
@@ -192,9 +181,7 @@ class BlockingTransport:
 
 
 def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection], now_ns: int) -> None:
-    """Sends the call `one` on a pooled connection that this thread takes for its exclusive use and records in
-    `checked_out`. If none is free, the call goes to a connection that threads share.
-    """
+    """Sends a call on a checked-out connection, which it records in `checked_out`, or else on a shared one."""
     if one.call.timeout <= 0:
         one.expire()
         return
@@ -232,18 +219,15 @@ class _BlockingCall(PendingCall):
             self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))
         self.outcome: CallOutcome | None = None
         self.settled: threading.Lock | None = None
-        """For a call on a shared connection, a lock that is released when the call has an outcome, so that the caller
-        can wait for it.
-        """
+        """For a call on a shared connection, a lock on which the caller waits until the call has an outcome."""
 
     def submit(self) -> None:
-        """Sends the call on a connection that threads share, and whose I/O a background thread does."""
+        """Sends the call on a shared connection."""
         self.settled = threading.Lock()
         self.settled.acquire()
         self.pool.submit(self)
 
     def settle(self, outcome: CallOutcome) -> None:
-        """Stores the response bytes or the failure of the call, and wakes the thread that waits for it."""
         self.outcome = outcome
         if self.settled is not None:
             self.settled.release()
@@ -255,9 +239,7 @@ class _BlockingCall(PendingCall):
 
 
 class BlockingStream(StreamState):
-    """A bidirectional gRPC stream of messages as bytes, for threads. It runs on a pooled HTTP/2 connection, which it
-    shares with other calls. One thread may write, one may read, and any thread may cancel it.
-    """
+    """A gRPC stream of serialised messages. One thread may write, one may read, and any thread may cancel it."""
 
     __slots__ = ("_changed", "_clock", "_pool", "_process_id")
 
@@ -279,7 +261,6 @@ class BlockingStream(StreamState):
         return not self.done
 
     def end(self) -> None:
-        """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
         self._change(super().end)
 
     def read(self, seconds: float) -> bytes | None:
@@ -296,15 +277,12 @@ class BlockingStream(StreamState):
             return message
 
     def cancel(self, why: str) -> None:
-        """Aborts the stream with the reason `why`, unless it has ended."""
         self._change(lambda: StreamState.cancel(self, why))
 
     def on_sent(self) -> None:
-        """Wakes the thread that waits in `drain`, because the queued messages were sent or the stream has ended."""
         self._changed.notify_all()
 
     def on_readable(self) -> None:
-        """Wakes the thread that waits in `read`, because a message may have arrived or the stream has ended."""
         self._changed.notify_all()
 
     def _change(self, change: Callable[[], None]) -> None:

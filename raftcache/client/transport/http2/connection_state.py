@@ -48,9 +48,7 @@ _PING_PAYLOAD: Final = b"alive?  "
 
 
 class ConnectionState:
-    """The state of one HTTP/2 connection to a node, without I/O: the calls on it, and the PINGs that check whether the
-    node is alive.
-    """
+    """The calls on one connection, and the PINGs that check whether the node is alive."""
 
     def __init__(self, scheme: str, authority: str, clock: Clock) -> None:
         self._scheme = scheme
@@ -71,9 +69,7 @@ class ConnectionState:
         """The highest HTTP/2 stream id of which bytes may have been written to the socket."""
         self._shapes: dict[tuple[str, int | None, str, str], RequestTemplate] = {}
         self.waiting_since_ns: int | None = None
-        """The monotonic time since which bytes from the node are expected and none have arrived, or None if none are
-        expected.
-        """
+        """The monotonic time since which the node's bytes are awaited in vain, or None if none are expected."""
         self.ping_deadline_ns: int | None = None
         """The monotonic time at which the outstanding PING is overdue, or None if there is no such PING."""
         self._next_ping_ns = now_ns
@@ -91,9 +87,7 @@ class ConnectionState:
         raise NotImplementedError
 
     def _on_draining(self) -> None:
-        """A hook for subclasses, called when the HTTP/2 connection takes no more calls because it has received a GOAWAY
-        or has ended.
-        """
+        """Tells the subclass that the connection takes no more calls, because it has received a GOAWAY or has ended."""
 
     def _on_silent(self) -> None:
         """Tells the subclass, once, that the node has not acknowledged a PING in time."""
@@ -102,9 +96,7 @@ class ConnectionState:
     # --- Calls --------------------------------------------------------------------------------------------------------
 
     def open(self, call: Exchange) -> None:
-        """Opens an HTTP/2 stream for a call and queues its request. The connection must be below its limit of
-        streams.
-        """
+        """Opens a stream for a call and queues its request. The connection must be below its limit of streams."""
         stream = self.http2.open()
         stream.call = call
         call.connection, call.stream = self, stream
@@ -113,9 +105,7 @@ class ConnectionState:
             self.waiting_since_ns = self._clock.monotonic_ns()
 
     def request_headers(self, path: str, seconds: float | None, cluster: str, authorization: str) -> RequestTemplate:
-        """Returns the encoded headers of a request for the gRPC method `path`, with a timeout of `seconds`, the
-        cluster id `cluster` and the credentials in `authorization`.
-        """
+        """Returns the cached headers of a request for the gRPC method `path`, with a timeout of `seconds`."""
         key = (path, None if seconds is None else timeout_ms(seconds), cluster, authorization)
         shape = self._shapes.get(key)
         if shape is None:
@@ -138,9 +128,7 @@ class ConnectionState:
         self.schedule_write()
 
     def end(self, why: str, error_class: type[RaftCacheError] = Unavailable) -> None:
-        """Ends the HTTP/2 connection: queues a GOAWAY frame and fails all calls on it. `why` is the reason in their
-        errors, unless the connection had ended before.
-        """
+        """Queues a GOAWAY and fails all calls, with the reason `why` unless the connection had ended before."""
         if not self.ended:
             self.ended, self.error_class = why, error_class
         self._on_events(self.http2.end(NO_ERROR, ""))
@@ -161,9 +149,7 @@ class ConnectionState:
         self.waiting_since_ns = now_ns if self.http2.streams else None
 
     def data_to_send(self) -> bytes:
-        """Removes and returns the next bytes for the socket, or `b""` if there are none. Their requests count as sent
-        from now on.
-        """
+        """Removes and returns the next bytes for the socket, if any. Their requests count as sent from now on."""
         sender = self.http2.sender
         data = sender.data_to_send()
         if data:
@@ -220,9 +206,7 @@ class ConnectionState:
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def _on_events(self, events: list[Http2Event]) -> None:
-        """Passes each HTTP/2 event to the call on its stream, or to the subclass if it concerns the whole
-        connection.
-        """
+        """Passes each event to the call on its stream, or to the subclass if it concerns the whole connection."""
         if events and type(last := events[-1]) is ConnectionEnded:
             # Set the reason first, so that the failures of the lost calls include it.
             self.ended = self.ended or f"the other end violated HTTP/2: {last.reason}"
@@ -252,9 +236,7 @@ class ConnectionState:
                     assert_never(event)
 
     def _lose(self, call: Exchange, why: str) -> None:
-        """Fails a call whose HTTP/2 stream was reset, with the reason `why`. Its outcome is reported as unknown, unless
-        no byte of the request was sent or can still be sent.
-        """
+        """Fails a call whose stream was reset. The failure is definite only if no byte was or can still be sent."""
         assert call.stream is not None, "it was opened on this connection"
         # A request that still waits to be written leaves with the next write, even after its stream has ended.
         may_leave = call.stream.id <= self._last_written_stream_id or self._is_usable()

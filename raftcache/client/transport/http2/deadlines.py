@@ -54,9 +54,7 @@ class DeadlineTimer:
             self._timer = None
 
     def _set_timer(self, index: int, now_ns: int) -> None:
-        """Sets the one event-loop timer to fire when the calls in bucket `index` time out. A bucket holds the calls
-        whose deadlines fall into the same `BUCKET_NS` nanoseconds.
-        """
+        """Sets the timer to fire when the calls in bucket `index` time out."""
         if self._timer is not None:
             self._timer.cancel()
         self._first = index

@@ -48,7 +48,7 @@ can tell its outcome.
 
 _AGENT: Final = f"raftcache-python/{VERSION}"
 _OK: Final = object()
-"""The marker that is cached as the `meaning` of trailers with gRPC status OK, so that they are parsed only once."""
+"""The marker that is cached in `parsed` of trailers with gRPC status OK, so that they are parsed only once."""
 
 CallOutcome = bytes | CallFailure
 """The outcome of a call: the bytes of its response message, or its failure."""
@@ -121,9 +121,7 @@ class Exchange:
         raise NotImplementedError
 
     def settle(self, outcome: CallOutcome) -> None:
-        """Delivers the call's outcome, which is the response bytes or a failure, to the thread or task that waits for
-        it. Subclasses implement it.
-        """
+        """Delivers the call's outcome to the thread or task that waits for it."""
         raise NotImplementedError
 
     def fail(self, failure: CallFailure) -> None:
@@ -132,9 +130,7 @@ class Exchange:
         self.settle(failure)
 
     def abandon(self) -> None:
-        """Ends the call without an outcome, because its caller no longer waits. If it has an HTTP/2 stream, that is
-        reset.
-        """
+        """Ends the call without an outcome, because its caller no longer waits, and resets its stream if it has one."""
         if self.done:
             return
         self.done = True
@@ -168,9 +164,7 @@ class Exchange:
         self.settle(failure)
 
     def parse_head(self, headers: HeaderList) -> ResponseHead:
-        """Parses the response's headers, stores the result in `head`, and returns it. The result is cached on
-        `headers`, which responses share.
-        """
+        """Sets and returns `head`. The parsed result is cached on `headers`, which responses share."""
         head: ResponseHead | None = headers.parsed
         if head is None:
             head = headers.parsed = parse_response_head(headers)
@@ -178,9 +172,7 @@ class Exchange:
         return head
 
     def feed(self, data: bytes) -> MessageReader:
-        """Adds bytes of the response to the call's message reader, and returns the reader. Raises: `WireError` if they
-        are malformed.
-        """
+        """Adds response bytes to the message reader, and returns it. Raises: `WireError` if they are malformed."""
         reader = self.reader
         if reader is None:
             assert self.head is not None, "DATA before HEADERS is HTTP/2's to refuse"
@@ -214,9 +206,6 @@ class PendingCall(Exchange):
         self.request: bytes = call.message.SerializeToString()
 
     def send(self, connection: CallConnection, stream: Http2Stream) -> None:
-        """Queues the headers and the one request message of this unary call on the HTTP/2 stream that was opened for
-        it.
-        """
         shape = connection.request_headers(self.path, self.timeout, self.cluster, self.authorization)
         if self.traceparent:
             shape = RequestTemplate((*shape.head, (TRACEPARENT_FIELD, self.traceparent.encode())))
@@ -224,9 +213,6 @@ class PendingCall(Exchange):
         self.request = b""
 
     def on_head(self, event: HeadersReceived) -> None:
-        """Handles the response's HTTP/2 headers. The event usually holds the body and the trailers too, and then the
-        call is completed at once.
-        """
         head: ResponseHead | None = event.headers.parsed
         if head is None:
             head = self.parse_head(event.headers)
@@ -243,21 +229,13 @@ class PendingCall(Exchange):
             self._on_body(data, event.ended, trailers or (event.headers if event.ended else None))
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """Buffers more bytes of the response's body. If the stream has `ended` with them, the call fails, because its
-        gRPC status is missing.
-        """
         self._on_body(data, ended, None)
 
     def on_trailers(self, trailers: HeaderList) -> None:
-        """Completes the call when the response's trailers arrive: with the buffered message, or with the error of their
-        gRPC status.
-        """
         self._on_body(b"", True, trailers)
 
     def _on_body(self, data: bytes, ended: bool, last: HeaderList | None) -> None:
-        """Buffers bytes of the response, and completes the call if the stream has `ended`. `last` holds the trailers,
-        if there are any.
-        """
+        """Buffers response bytes, and completes the call if the stream has `ended`. `last` is the trailers, if any."""
         try:
             reader = self.feed(data)
             if not ended:
@@ -284,9 +262,7 @@ def failure_from_refusal(endpoint: str, refusal: ErrorStatus) -> CallFailure:
 
 
 def parse_response(call: ClientCall, outcome: CallOutcome) -> Any:
-    """Parses a call's response bytes into its protobuf message. Returns a `CallFailure` if the call failed or the bytes
-    are malformed.
-    """
+    """Returns the response message of a call, or a `CallFailure` if it failed or the response is malformed."""
     if type(outcome) is not bytes:
         return outcome
     try:
@@ -298,9 +274,7 @@ def parse_response(call: ClientCall, outcome: CallOutcome) -> Any:
 def request_shape(
     scheme: str, authority: str, path: str, milliseconds: int | None, cluster: str, authorization: str
 ) -> RequestTemplate:
-    """Returns the reusable HTTP/2 headers of requests to the gRPC method `path`, with a timeout of `milliseconds`,
-    the cluster id `cluster` and the credentials in `authorization`.
-    """
+    """Returns the reusable headers of requests to the gRPC method `path`, with a timeout of `milliseconds`."""
     metadata = tuple((name.encode(), value.encode()) for name, value in request_metadata(cluster, authorization))
     head = build_request_headers(
         path, milliseconds, authority=authority, scheme=scheme, agent=_AGENT, metadata=metadata

@@ -29,9 +29,7 @@ pipeline cannot be retried.
 
 
 class StreamState(Exchange):
-    """The queued and the received messages of one bidirectional gRPC stream. Subclasses add the waiting, for threads or
-    for asyncio.
-    """
+    """The queued and the received messages of one bidirectional gRPC stream."""
 
     __slots__ = ("_ended", "_ending", "_messages", "_queued_before_connect", "_traceparent", "_unread", "failure")
 
@@ -85,9 +83,7 @@ class StreamState(Exchange):
         return bool(self._messages) or self._ended
 
     def take(self) -> bytes | None:
-        """Removes and returns the next received message, or returns None if there is none. The caller must call
-        `extend_window` afterwards.
-        """
+        """Removes and returns the next received message, or None. The caller must call `extend_window` afterwards."""
         if not self._messages:
             return None
         message = self._messages.popleft()
@@ -111,9 +107,7 @@ class StreamState(Exchange):
     # --- Called by the connection -------------------------------------------------------------------------------------
 
     def send(self, connection: CallConnection, stream: Http2Stream) -> None:
-        """Queues the request headers on the newly opened HTTP/2 stream, followed by the messages that were written
-        before there was a connection.
-        """
+        """Queues the request headers, and then the messages that were written before there was a connection."""
         sender = connection.http2.sender
         head = connection.request_headers(self.path, self.timeout, self.cluster, self.authorization).head
         if self._traceparent:
@@ -127,18 +121,12 @@ class StreamState(Exchange):
         self.on_sent()
 
     def settle(self, outcome: CallOutcome) -> None:
-        """Marks the stream as ended, stores `outcome` as its `failure` if it is one, and wakes its reader and
-        writer.
-        """
         self.failure = outcome if isinstance(outcome, CallFailure) else None
         self._ended = True
         self.on_readable()
         self.on_sent()
 
     def on_head(self, event: HeadersReceived) -> None:
-        """Handles the response's HTTP/2 headers, and any data and trailers that came with them. An error status in them
-        ends the stream.
-        """
         head = self.parse_head(event.headers)
         if head.error_status is not None and not event.ended:
             self.give_up(failure_from_refusal(self.endpoint, head.error_status))
@@ -149,9 +137,6 @@ class StreamState(Exchange):
             self.on_trailers(event.trailers or event.headers)
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """Splits received bytes into gRPC messages, buffers these, and wakes the reader. The stream fails if the bytes
-        are malformed, or if it has `ended` without trailers.
-        """
         try:
             reader = self.feed(data)
             while (message := reader.next()) is not None:
@@ -167,9 +152,6 @@ class StreamState(Exchange):
         self.on_readable()
 
     def on_trailers(self, trailers: HeaderList) -> None:
-        """Ends the stream when the node's trailers arrive: normally, or with a failure if their gRPC status is an error
-        or the last message is incomplete.
-        """
         refusal = self.status(trailers)
         if refusal is not None:
             self.finish(failure_from_refusal(self.endpoint, refusal))

@@ -71,9 +71,7 @@ def client_context(tls: Tls) -> ssl.SSLContext:
 
 
 def describe_connection_error(error: BaseException) -> str:
-    """Returns a message that says why a connection to a node failed. For a refused certificate it says which side's it
-    was.
-    """
+    """Returns why a connection to a node failed. For a refused certificate it says which side's it was."""
     return describe_dial_error(error, us="this client", them="the node")
 
 
@@ -83,9 +81,7 @@ def error_class_of(error: BaseException | None) -> type[RaftCacheError]:
 
 
 def _file_version(path: str) -> tuple[int, int, int] | None:
-    """Returns the inode, size and modification time of a file, which change when it is replaced or rewritten. Returns
-    None if it is missing.
-    """
+    """Returns the inode, size and modification time of a file, or None if it is missing."""
     try:
         found = Path(path).expanduser().stat()
     except OSError:
