@@ -11,9 +11,7 @@ from typing import Any, TypeAlias
 
 PORT_MAX = 65_535
 ATTEMPT_DELAY_SECONDS = 0.25
-"""How long a connection attempt to one address of a host may take before the next address is tried in parallel (RFC
-8305 §8).
-"""
+"""How long one address of a host is dialled before the next is tried in parallel (RFC 8305 §8)."""
 
 AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
 """One address of a host, as `socket.getaddrinfo` returns it."""

@@ -48,9 +48,7 @@ class CertificateUserRule:
 
 @lru_cache(CACHED_CERTIFICATES_MAX)
 def _user_names(rule: CertificateUserRule, der: bytes) -> tuple[str, ...]:
-    """Returns the names in the field that `rule` selects of the certificate `der`, or none if it is malformed or a
-    node's.
-    """
+    """Computes and caches the result of `CertificateUserRule.names_of`."""
     from cryptography import x509
 
     try:
@@ -86,9 +84,7 @@ def why_not_a_node(certificate: x509.Certificate, node_names: Sequence[str]) -> 
 
 
 def _names_in(certificate: x509.Certificate, field: str) -> tuple[str, ...]:
-    """Returns the values of a certificate's `field`: its common names, or its subject alternative names of the kind
-    `dns`, `uri` or `email`.
-    """
+    """Returns the certificate's common names, or its subject alternative names of the kind `field`."""
     from cryptography import x509
 
     if field == "common_name":

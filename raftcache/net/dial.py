@@ -74,9 +74,7 @@ async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Seq
 def _look_up(
     loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[AddressInfo]], host: str, port: int
 ) -> None:
-    """Resolves `host` by a blocking call, and passes the addresses or the error to the future `found` on its event
-    loop. It runs in its own thread.
-    """
+    """Resolves `host` in the calling thread, and completes `found` on its event loop."""
     result: Sequence[AddressInfo] | Exception
     try:
         result = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -36,9 +36,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, frozen=True)
 class TlsFiles:
-    """The paths of one port's PEM files: a certificate chain, its private key, and the authorities that sign the other
-    side's certificates.
-    """
+    """The paths of one port's PEM files."""
 
     certificate: Path
     key: Path
@@ -63,9 +61,7 @@ class PeerTls:
 
 @dataclass(slots=True, frozen=True)
 class ClientPortTls:
-    """The contents of the PEM files of one port for clients, and how it treats their certificates. Its listener
-    builds the TLS configuration from this.
-    """
+    """The contents of a client port's PEM files, and how the port treats the certificates of clients."""
 
     certificate_chain: bytes
     private_key: bytes = field(repr=False)
@@ -107,9 +103,7 @@ class ClientPortTls:
         return context
 
     def _load_chain(self, context: ssl.SSLContext) -> None:
-        """Loads the private key and the certificate chain into `context`. Python's `ssl` reads them only from files, so
-        they pass through a file that exists only in memory.
-        """
+        """Loads the key and the chain through an in-memory file, because Python's `ssl` reads them only from files."""
         # Pythons that are built for old C libraries, such as conda's, lack `os.memfd_create`.
         close_on_exec = 1
         file = ctypes.CDLL(None, use_errno=True).memfd_create(b"client-port-certificate", close_on_exec)
@@ -175,8 +169,8 @@ def first_to_expire(files: TlsFiles) -> CertificateExpiry:
 
 
 def load_peer_tls(files: TlsFiles, *, node_names: Sequence[str] = (), now: datetime | None = None) -> PeerTls:
-    """Checks the files and builds the TLS contexts for connections between nodes. `node_names` are the patterns of
-    `tls.node_names`. Raises: `ConfigError`, which names the file and the remedy.
+    """Checks the files and builds the contexts of the peer port. `node_names` are the patterns of `tls.node_names`.
+    Raises: `ConfigError`.
     """
     certificate = check_files(files, now=now)
     try:
@@ -199,9 +193,7 @@ def load_peer_tls(files: TlsFiles, *, node_names: Sequence[str] = (), now: datet
 
 
 def load_client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:
-    """Checks and reads the certificate files of the client port. Raises: `ConfigError`, which names the file and the
-    remedy.
-    """
+    """Checks and reads the certificate files of the client port. Raises: `ConfigError`."""
     check_files(files, now=now)
     authorities = b"" if files.authority is None else files.authority.read_bytes()
     return ClientPortTls(files.certificate.read_bytes(), files.key.read_bytes(), authorities)
@@ -268,9 +260,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
 
 
 def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) -> None:
-    """Raises `ConfigError`, which names the file `path` and the remedy, if the certificate has expired or is not yet
-    valid at `now`.
-    """
+    """Raises `ConfigError` if the certificate from the file `path` has expired or is not yet valid at `now`."""
     name = certificate.subject.rfc4514_string()
     if now >= certificate.not_valid_after_utc:
         raise ConfigError(
@@ -309,9 +299,7 @@ def _read(path: Path, what: str) -> bytes:
 
 
 def _configure(context: ssl.SSLContext, files: TlsFiles) -> None:
-    """Sets up a context for the peer port: TLS 1.3, this node's certificate, and a required certificate of the other
-    side. Raises: `ConfigError`.
-    """
+    """Sets up a context of the peer port for mutual TLS 1.3. Raises: `ConfigError`."""
     assert files.authority is not None, "nodes show each other certificates"
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     try:

@@ -14,16 +14,11 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LO
 
 
 class AlertKeepingSslObject(ssl.SSLObject):
-    """The TLS state of one connection. If its handshake fails, it attaches OpenSSL's alert to the error, so that the
-    alert can still be sent.
-    """
+    """The TLS state of one connection. It attaches the alert of a failed handshake to the error, for `alert_of`."""
 
     outgoing: ssl.MemoryBIO
 
     def do_handshake(self) -> None:
-        """Continues the TLS handshake. If it fails, the raised `ssl.SSLError` carries the alert for the other side;
-        `alert_of` returns it.
-        """
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -34,9 +29,7 @@ class AlertKeepingSslObject(ssl.SSLObject):
 
 
 class AlertKeepingContext(ssl.SSLContext):
-    """A TLS context whose connections keep OpenSSL's alert when their handshake fails, so that it can be sent to the
-    other side.
-    """
+    """A TLS context whose connections keep the alert of a failed handshake."""
 
     sslobject_class = AlertKeepingSslObject
 
@@ -48,9 +41,7 @@ class AlertKeepingContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        """Creates the TLS state of a new connection, and gives it access to its outgoing buffer, where an alert would
-        be written. The event loop calls it.
-        """
+        """Gives each new connection access to its outgoing buffer, where OpenSSL writes an alert."""
         made = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
         assert isinstance(made, AlertKeepingSslObject), made
         made.outgoing = outgoing
@@ -58,18 +49,14 @@ class AlertKeepingContext(ssl.SSLContext):
 
 
 def alert_of(error: ssl.SSLError) -> bytes:
-    """Returns the TLS alert that tells the other side why a handshake failed with `error`, or empty bytes if there is
-    none.
-    """
+    """Returns the alert of the handshake that failed with `error`, or empty bytes if there is none."""
     alert: bytes = getattr(error, "alert", b"")
     return alert
 
 
 @contextlib.contextmanager
 def sending_alert(connected: socket.socket) -> Iterator[None]:
-    """Wraps the client's TLS handshake on the socket `connected`. If the handshake fails, it sends the TLS alert to the
-    server and re-raises.
-    """
+    """Surrounds a client's handshake on `connected`. If that fails, it sends the alert and re-raises."""
     # A second descriptor: the event loop closes its own before anybody could use it.
     with connected.dup() as duplicate:
         try:

@@ -71,16 +71,12 @@ _RECORD_BYTES_MAX = 1 << 14
 
 
 class _ServerSslObject(AlertKeepingSslObject):
-    """The server's TLS state of one connection. If the handshake fails, it attaches the client's certificate to the
-    error, so that it can be logged.
-    """
+    """Also attaches the client's certificate to the error of a failed handshake, for the log."""
 
     certificate = b""
 
     def do_handshake(self) -> None:
-        """Continues the TLS handshake. If it fails, the raised `ssl.SSLError` carries the client's certificate for the
-        log. Once it succeeds, the slow callback that captures the certificate is turned off.
-        """
+        """Continues the handshake. Once it succeeds, the slow callback that captures the certificate is turned off."""
         try:
             super().do_handshake()
         except ssl.SSLError as error:
@@ -96,9 +92,6 @@ class ServerContext(AlertKeepingContext):
     sslobject_class = _ServerSslObject
 
     def __new__(cls) -> Self:
-        """Creates a server-side TLS context with a callback that captures each client's certificate, because OpenSSL
-        forgets one that it refuses.
-        """
         made = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
         # OpenSSL forgets a certificate that it refuses. Python's hook for debugging is the one place where it can be seen.
         made._msg_callback = _on_message  # type: ignore[attr-defined] # its documentation is its name
@@ -135,9 +128,7 @@ class _PendingConnection:
 
 
 class TlsServer:
-    """A server that accepts connections on listening sockets and runs their TLS handshakes, with limits against floods.
-    It calls `make` to create the asyncio protocol of each connection.
-    """
+    """Accepts connections on listening sockets and runs their TLS handshakes, with limits against floods."""
 
     def __init__(
         self,
@@ -207,9 +198,7 @@ class TlsServer:
                 self._loop.remove_reader(listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Accepts up to `ACCEPTS_PER_TURN` new connections from `listening`, and queues them for their TLS handshake.
-        It pauses accepting if the system is out of descriptors or memory.
-        """
+        """Queues new connections for their handshake. It pauses if the system is out of descriptors or memory."""
         for _ in range(min(ACCEPTS_PER_TURN, self._waiting_max // 2)):
             try:
                 arrived, address = listening.accept()
@@ -229,9 +218,7 @@ class TlsServer:
             self._peek(pending)
 
     def _peek(self, pending: _PendingConnection) -> None:
-        """Peeks at a new connection's bytes, and marks it ready for its handshake once the first TLS record is
-        complete. It drops the connection if the peer has hung up.
-        """
+        """Marks a connection as ready once its first TLS record is complete, or drops it if the peer has hung up."""
         connection = pending.connection
         try:
             data = connection.recv(_RECORD_HEADER_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK)
@@ -308,9 +295,7 @@ class TlsServer:
                 self._last_ended = now
 
     def _check_timeouts(self) -> None:
-        """Drops the waiting connections that have not sent their first TLS record in time, and starts or cancels
-        handshakes as needed.
-        """
+        """Drops the connections whose first TLS record is overdue, and starts or cancels handshakes as needed."""
         self._check_scheduled = False
         for pending in list(self._waiting):
             if pending.awaited_bytes and self._loop.time() - pending.since >= self._handshake_seconds:
@@ -318,17 +303,13 @@ class TlsServer:
         self._schedule_handshakes()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
-        """Forgets the task of a TLS handshake that has ended, and starts the handshakes of waiting connections in its
-        place.
-        """
+        """Gives the place of a finished handshake to a waiting connection."""
         del self._handshakes[task]
         self._last_ended = self._loop.time()
         self._schedule_handshakes()
 
     async def _handshake(self, pending: _PendingConnection) -> None:
-        """Runs the TLS handshake of one connection. If it fails, it reports the reason to `on_refused` and sends the
-        alert to the other side.
-        """
+        """Runs one handshake, and reports a failure to `on_refused` and to the other side."""
         # A second descriptor: the loop closes its own when the handshake fails, before the other side was told why.
         with pending.connection.dup() as duplicate:
             try:

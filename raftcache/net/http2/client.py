@@ -38,9 +38,7 @@ STREAM_ID_MAX: Final = WINDOW_MAX
 
 @dataclass(frozen=True, slots=True)
 class _ResponsePattern:
-    """The bytes of the header and trailer frames of a typical response, by which later responses are recognised without
-    parsing. It is valid while the HPACK decoder's table does not change.
-    """
+    """The header and trailer frames of a typical response, by which later ones are recognised without parsing."""
 
     table_version: int
     """The version of the HPACK decoder's table for which this pattern is valid."""
@@ -103,9 +101,7 @@ class Http2ClientConnection(Http2Connection):
         return stream
 
     def _on_frames(self, data: bytes, position: int) -> int:
-        """Handles all complete frames in `data` from `position` on, and returns the position of the first unhandled
-        byte. Responses with the same headers and trailers as an earlier one take a fast path that skips parsing them.
-        """
+        """Tries the fast path for responses that match the pattern, and parses the remaining frames."""
         pattern = self._pattern
         if (
             pattern is not None
@@ -116,9 +112,7 @@ class Http2ClientConnection(Http2Connection):
         return position if position == len(data) else super()._on_frames(data, position)
 
     def _on_matching_responses(self, data: bytes, position: int, pattern: _ResponsePattern) -> int:
-        """Handles the complete responses at `position` whose header and trailer bytes equal those of an earlier
-        response (`pattern`), without parsing them again. Returns the position of the first byte that does not match.
-        """
+        """Handles the complete responses at `position` that match `pattern`, and returns the position after them."""
         before, block, before_last, block_last = pattern.before, pattern.block, pattern.before_last, pattern.block_last
         head_bytes, last_bytes = FRAME_HEADER_BYTES + len(block), FRAME_HEADER_BYTES + len(block_last)
         end, streams, events, unpack = len(data), self.streams, self._events, FRAME_HEADER.unpack_from
@@ -149,16 +143,12 @@ class Http2ClientConnection(Http2Connection):
         return position
 
     def _on_header_block(self, stream_id: int, block: bytes, ended: bool) -> None:
-        """Decodes and handles a complete header block. It also keeps the encoded bytes, by which later identical
-        responses can be recognised without parsing.
-        """
+        """Also keeps the encoded block, for `_learn_pattern`."""
         self._blocks = (self._blocks[1], block)
         super()._on_header_block(stream_id, block, ended)
 
     def _learn_pattern(self, head: HeaderList, trailers: HeaderList) -> None:
-        """Remembers the header and trailer frames of a response that arrived in one piece, so that similar responses
-        can skip parsing.
-        """
+        """Makes a response that arrived in one piece the pattern for later ones."""
         block, block_last = self._blocks
         if head.content_length is not None:
             return  # the fast path does not check content-length
@@ -175,10 +165,9 @@ class Http2ClientConnection(Http2Connection):
         return 0
 
     def _on_header_list(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
-        """Validates a decoded header block from the server, and reports it as the headers or the trailers of a
-        response. Interim (1xx) responses are skipped. `ended` is the block's END_STREAM flag.
+        """Reports the headers or the trailers of a response, and skips interim (1xx) responses.
 
-        Raises: `StreamViolation` or `ConnectionViolation` if it breaks the protocol.
+        Raises: `StreamViolation` or `ConnectionViolation` if the block breaks the protocol.
         """
         stream = self.streams.get(stream_id)
         if stream is None:
@@ -210,9 +199,7 @@ class Http2ClientConnection(Http2Connection):
             self._on_remote_ended(stream)
 
     def _on_trailers(self, stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
-        """Validates and reports the trailers that complete a response, and closes its stream. They are merged into the
-        event for the response's headers if that came directly before.
-        """
+        """Reports the trailers and closes the stream. They join the event of the headers if that came just before."""
         accept_trailers(stream, headers, ended)
         events = self._events
         if events and type(head := events[-1]) is HeadersReceived and head.stream is stream:
@@ -224,9 +211,7 @@ class Http2ClientConnection(Http2Connection):
         self._on_remote_ended(stream)
 
     def _on_remote_ended(self, stream: Http2Stream) -> None:
-        """Closes a stream whose response is complete. If the request is not, the rest is discarded and the stream is
-        reset.
-        """
+        """Closes a stream whose response is complete, and resets it if its request is not."""
         del self.streams[stream.id]
         if not stream.local_ended:
             self.sender.discard(stream)
@@ -236,18 +221,13 @@ class Http2ClientConnection(Http2Connection):
         """Does nothing: after the request is sent, the stream stays open for the response."""
 
     def _on_reset(self, stream: Http2Stream, code: int) -> None:
-        """Reports the server's RST_STREAM as an event: `StreamRefused` if the request was not processed and may be
-        retried, and otherwise `StreamReset`.
-        """
         if code == REFUSED_STREAM and not stream.headers_received:
             self._events.append(StreamRefused(stream))
         else:
             self._events.append(StreamReset(stream, code))
 
     def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
-        """Handles the server's GOAWAY. Streams above `last_stream_id` were not processed, and are reported as refused
-        so that they can be retried. The others still get their responses (RFC 9113 §6.8).
-        """
+        """Reports the streams above `last_stream_id` as refused. The others still get responses (RFC 9113 §6.8)."""
         self.draining = True
         for stream in [stream for stream_id, stream in self.streams.items() if stream_id > last_stream_id]:
             del self.streams[stream.id]

@@ -80,14 +80,10 @@ class Http2Limits:
 
 
 class Http2Connection:
-    """The state machine of one end of an HTTP/2 connection, without I/O. It is the base class of the server's and the
-    client's end.
-    """
+    """The base class of the server's and the client's end of a connection."""
 
     _peer_preface = b""
-    """The bytes that the peer must send before its first frame: the connection preface if it is a client, and else
-    nothing.
-    """
+    """The bytes that the peer must send before its first frame. A server sends none."""
     _enable_push_max = 1
     """The largest value of SETTINGS_ENABLE_PUSH that the peer may send (RFC 9113 §6.5.2)."""
     _recently_reset_max = 200
@@ -96,9 +92,7 @@ class Http2Connection:
     """
 
     def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes], decoder: HpackDecoder) -> None:
-        """Creates one end of an HTTP/2 connection, which holds its peer to `limits`. It queues `preface`, the first
-        bytes that this end sends, which include its SETTINGS. `decoder` decodes the peer's header blocks.
-        """
+        """Queues `preface`, the first bytes that this end sends, which include its SETTINGS."""
         self._limits = limits
         self._now_ns = now_ns
         self.sender = Http2Sender(self._on_local_ended)
@@ -202,9 +196,7 @@ class Http2Connection:
         self.sender.out.append(frames.frame(frames.PING, 0, 0, data))
 
     def end(self, code: int, reason: str) -> list[Http2Event]:
-        """Ends the connection with a GOAWAY that carries `code` and `reason`, and returns the events that end its
-        streams. Later input is ignored.
-        """
+        """Ends the connection with a GOAWAY, and returns the events that end its streams. Later input is ignored."""
         self._events = []
         if not self._ended:
             self._end(code, reason)
@@ -213,9 +205,7 @@ class Http2Connection:
     # --- Frames -------------------------------------------------------------------------------------------------------
 
     def _on_preface(self, data: bytes) -> int:
-        """Checks the client's connection preface at the start of `data`, and returns its length, or 0 if it is
-        incomplete. Raises: `ConnectionViolation`.
-        """
+        """Returns the length of the client's preface, or 0 if it is incomplete. Raises: `ConnectionViolation`."""
         preface = self._peer_preface
         if not data.startswith(preface[: len(data)]):
             raise ConnectionViolation(PROTOCOL_ERROR, "this port speaks HTTP/2 and gRPC; that was something else")
@@ -225,9 +215,7 @@ class Http2Connection:
         return len(preface)
 
     def _on_frames(self, data: bytes, position: int) -> int:
-        """Handles all complete frames in `data` from `position` on, and returns the position of the first unhandled
-        byte.
-        """
+        """Handles all complete frames from `position` on, and returns the position after them."""
         if self._preface_due:
             return position
         end, unpack, handlers = len(data), FRAME_HEADER.unpack_from, self._handlers
@@ -254,9 +242,7 @@ class Http2Connection:
         return position
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handles a DATA frame: charges it to the flow-control windows, strips its padding, and reports its payload as
-        an event. Raises: `StreamViolation` or `ConnectionViolation` if it exceeds a window or is out of place.
-        """
+        """Handles a DATA frame. Raises: `StreamViolation`, `ConnectionViolation`."""
         length = len(payload)
         self._window -= length
         if self._window < 0:
@@ -295,9 +281,7 @@ class Http2Connection:
             self._on_remote_ended(stream)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handles a HEADERS frame: strips padding and priority, and decodes its header block, or keeps it until
-        CONTINUATION frames complete it.
-        """
+        """Decodes the block of a HEADERS frame, or keeps it until CONTINUATION frames complete it."""
         if flags & (frames.PADDED | frames.PRIORITY_FIELDS):
             if flags & frames.PADDED:
                 payload = _unpadded(payload)
@@ -313,9 +297,7 @@ class Http2Connection:
             self._required_frame = frames.CONTINUATION
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Adds a CONTINUATION frame to the unfinished header block, and decodes the block once it is complete. Raises:
-        `ConnectionViolation` if there is no such block, or it grows too large.
-        """
+        """Extends the unfinished header block. Raises: `ConnectionViolation` if there is none, or it is too large."""
         block = self._block
         if block is None or stream_id != block.stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "CONTINUATION without its HEADERS")
@@ -329,9 +311,7 @@ class Http2Connection:
             self._on_header_block(stream_id, block.data, block.ended)
 
     def _on_header_block(self, stream_id: int, block: bytes, ended: bool) -> None:
-        """Decodes a complete HPACK header block, and handles it as a stream's headers or trailers. `ended` is its
-        END_STREAM flag. Raises: `ConnectionViolation` if it cannot be decoded.
-        """
+        """Decodes and handles a complete header block. Raises: `ConnectionViolation` if it cannot be decoded."""
         try:
             headers = self._decoder.decode(block)
         except HpackError as error:
@@ -339,9 +319,7 @@ class Http2Connection:
         self._on_header_list(stream_id, headers, ended)
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Validates a PRIORITY frame and counts it against the flood limit, but otherwise ignores it, because RFC 9113
-        deprecates priorities.
-        """
+        """Validates and counts a PRIORITY frame, and otherwise ignores it."""
         self._control.spend(self._now_ns, self.sender.finished)
         if not stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "PRIORITY on stream 0")
@@ -352,9 +330,7 @@ class Http2Connection:
             raise StreamViolation(stream_id, FRAME_SIZE_ERROR, "PRIORITY has five bytes")
 
     def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handles the peer's RST_STREAM frame: closes the stream, discards its unsent data, and reports the reset.
-        Raises: `ConnectionViolation` for a malformed frame or a flood of resets.
-        """
+        """Closes a stream that the peer has reset. Raises: `ConnectionViolation` for a malformed frame or a flood."""
         if len(payload) != 4:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "RST_STREAM has four bytes")
         if self._is_idle(stream_id):
@@ -367,9 +343,7 @@ class Http2Connection:
             self._on_reset(stream, int.from_bytes(payload, "big"))
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Applies the peer's SETTINGS frame (initial window, header table size and concurrent streams), and
-        acknowledges it. Raises: `ConnectionViolation` for a malformed frame or an invalid value.
-        """
+        """Applies and acknowledges the peer's SETTINGS. Raises: `ConnectionViolation` if they are invalid."""
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "SETTINGS on a stream")
         if len(payload) % 6 or (flags & frames.ACK and payload):
@@ -409,9 +383,7 @@ class Http2Connection:
         raise ConnectionViolation(PROTOCOL_ERROR, "nobody pushes here")
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Answers the peer's PING frame, or reports its acknowledgement of this end's PING as an event. Raises:
-        `ConnectionViolation` for a malformed frame or a flood.
-        """
+        """Answers a PING, or reports its acknowledgement. Raises: `ConnectionViolation` for a bad frame or a flood."""
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
@@ -423,9 +395,7 @@ class Http2Connection:
             self.sender.out.append(frames.frame(frames.PING, frames.ACK, 0, payload))
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Parses the peer's GOAWAY frame, which announces a shutdown, and passes it to the client's or server's
-        handling. Raises: `ConnectionViolation` if it is malformed.
-        """
+        """Handles a GOAWAY frame. Raises: `ConnectionViolation` if it is malformed."""
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
@@ -435,9 +405,7 @@ class Http2Connection:
         self._on_peer_goaway(last_stream_id, code, payload[8:])
 
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handles a WINDOW_UPDATE frame: widens the send window of the stream, or of the connection for stream 0, and
-        sends the data that now fits. Raises: `StreamViolation` or `ConnectionViolation` if it is invalid.
-        """
+        """Widens a send window, and sends the data that now fits. Raises: `StreamViolation`, `ConnectionViolation`."""
         if len(payload) != 4:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "WINDOW_UPDATE has four bytes")
         # A stream may be endless and a message large, so each full DATA frame sent earns as much as a finished call.
@@ -467,9 +435,7 @@ class Http2Connection:
         return stream_id > self._last_stream_id or not stream_id & 1
 
     def _last_peer_stream_id(self) -> int:
-        """Returns the stream id to send in a GOAWAY: the highest that the peer has opened and this end has not
-        ignored.
-        """
+        """Returns the stream id for a GOAWAY: the highest that the peer has opened and this end has not ignored."""
         raise NotImplementedError
 
     def _is_ignored(self, stream_id: int) -> bool:
@@ -477,9 +443,7 @@ class Http2Connection:
         return False
 
     def _on_header_list(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
-        """Handles a complete, decoded header block, which is the headers or the trailers of a stream. `ended` is its
-        END_STREAM flag.
-        """
+        """Handles the decoded headers or trailers of a stream. `ended` is their END_STREAM flag."""
         raise NotImplementedError
 
     def _on_remote_ended(self, stream: Http2Stream) -> None:
@@ -501,18 +465,14 @@ class Http2Connection:
     # --- Errors -------------------------------------------------------------------------------------------------------
 
     def _on_closed_stream(self, stream_id: int) -> None:
-        """Handles DATA for a stream that is not open. It raises a protocol violation, unless the stream was reset
-        recently or is ignored.
-        """
+        """Raises a violation for DATA on a stream that is not open, unless it was reset recently or is ignored."""
         if self._is_idle(stream_id):
             raise ConnectionViolation(PROTOCOL_ERROR, f"DATA on stream {stream_id}, which is idle")
         if stream_id not in self._recently_reset and not self._is_ignored(stream_id):
             raise StreamViolation(stream_id, STREAM_CLOSED, "DATA on a closed stream")
 
     def _on_stream_violation(self, violation: StreamViolation) -> None:
-        """Resets the one stream on which the peer broke the protocol, and reports that as an event. Raises:
-        `ConnectionViolation` if the peer causes too many resets.
-        """
+        """Resets the faulty stream and reports that. Raises: `ConnectionViolation` after too many resets."""
         self._resets.spend(self._now_ns, self.sender.finished)
         stream = self.streams.pop(violation.stream_id, None)
         if stream is not None:
@@ -528,9 +488,7 @@ class Http2Connection:
             del self._recently_reset[next(iter(self._recently_reset))]
 
     def _end(self, code: int, reason: str) -> None:
-        """Reports all open streams as reset and the connection as ended, and queues a GOAWAY with `code` and
-        `reason`.
-        """
+        """Reports all open streams as reset and the connection as ended, and queues a GOAWAY."""
         self._ended = True
         for stream in self.streams.values():
             self.sender.discard(stream)
@@ -556,9 +514,7 @@ def check_content_length(stream: Http2Stream, received: int, ended: bool) -> Non
 
 
 def expect_content_length(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
-    """Records on the stream the body length that its `content-length` header announces, if there is one. Raises:
-    `StreamViolation` if the stream has already ended without that body.
-    """
+    """Records the stream's `content-length`, if any. Raises: `StreamViolation` if it has ended without that body."""
     if headers.content_length is not None:
         stream.length_left = headers.content_length
         check_content_length(stream, 0, ended)
@@ -587,9 +543,7 @@ class _HeaderBlock:
 
 
 def _unpadded(payload: bytes) -> bytes:
-    """Returns the payload of a padded frame without the padding and its length byte (RFC 9113 §6.1). Raises:
-    `ConnectionViolation` if the padding is malformed.
-    """
+    """Strips the padding of a frame's payload (RFC 9113 §6.1). Raises: `ConnectionViolation` if it is malformed."""
     if not payload:
         raise ConnectionViolation(FRAME_SIZE_ERROR, "a padded frame without the padding's length")  # §4.2
     if payload[0] >= len(payload):

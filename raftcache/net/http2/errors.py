@@ -34,9 +34,7 @@ class ConnectionViolation(Exception):
 
 
 class StreamViolation(Exception):
-    """Raised when the peer breaks HTTP/2 on one stream. That stream is reset with RST_STREAM, and the connection
-    continues.
-    """
+    """Raised when the peer breaks HTTP/2 on one stream. That stream is reset, and the connection continues."""
 
     def __init__(self, stream_id: int, code: int, reason: str) -> None:
         super().__init__(reason)

@@ -23,9 +23,7 @@ from raftcache.token_bucket import TokenBucket
 
 @dataclass(frozen=True, slots=True)
 class FloodLimit:
-    """The parameters of the token bucket that limits one group of HTTP/2 frames. `what` names the group in error
-    messages.
-    """
+    """The parameters of the token bucket for one group of frames. `what` names the group in error messages."""
 
     what: str
     burst: int

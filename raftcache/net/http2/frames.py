@@ -65,9 +65,7 @@ def settings(values: Mapping[int, int]) -> bytes:
 
 
 def settings_of(payload: bytes) -> list[tuple[int, int]]:
-    """Returns the (id, value) pairs in the payload of a SETTINGS frame, in order. Its length must be a multiple of
-    six.
-    """
+    """Returns the (id, value) pairs of a SETTINGS payload, in order. Its length must be a multiple of six."""
     return list(_SETTING.iter_unpack(payload))
 
 
@@ -87,17 +85,13 @@ def goaway(last_stream_id: int, code: int, reason: bytes = b"") -> bytes:
 
 
 def goaway_of(payload: bytes) -> tuple[int, int]:
-    """Returns the last stream id and the error code in the payload of a GOAWAY frame, which must have at least eight
-    bytes.
-    """
+    """Returns the last stream id and the error code of a GOAWAY payload, which must have at least eight bytes."""
     last_stream_id, code = _GOAWAY.unpack_from(payload)
     return last_stream_id & WINDOW_MAX, code
 
 
 def headers(stream_id: int, block: bytes, *, end_stream: bool, frame_bytes_max: int) -> bytes:
-    """Returns the header block `block` as an encoded HEADERS frame, followed by as many CONTINUATION frames as it
-    needs.
-    """
+    """Returns `block` as an encoded HEADERS frame, followed by as many CONTINUATION frames as it needs."""
     parts = []
     kind, flags = HEADERS, END_STREAM if end_stream else 0
     while len(block) > frame_bytes_max:

@@ -47,9 +47,7 @@ _escapes: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 def build_request_headers(
     path: str, timeout_ms: int | None, *, authority: str, scheme: str, agent: str, metadata: Fields = ()
 ) -> Fields:
-    """Returns the HTTP/2 headers of a gRPC request for the method `path`. With `timeout_ms` None, the call has no
-    deadline.
-    """
+    """Returns the headers of a request for the method `path`. With `timeout_ms` None, the call has no deadline."""
     timeout = () if timeout_ms is None else ((TIMEOUT_FIELD, b"%dm" % timeout_ms),)
     return (
         (b":method", b"POST"),

@@ -67,14 +67,10 @@ AUTHORIZATION_FIELD: Final = b"authorization"
 TRACEPARENT_FIELD: Final = b"traceparent"
 """The request metadata key for the W3C trace context of the caller's span."""
 CACHE_LIST_KEYS_MAX: Final = 512
-"""The most keys in one list of a request with which a client's cache fetches, reports or gives back copies of keys. A
-node handles that many in about a millisecond.
-"""
+"""The most keys in one list of a `Cache` request. A node handles that many in about a millisecond."""
 
 REPLY_BYTES_FIELD: Final = b"raftcache-reply-bytes-max"
-"""The request metadata key for the size of the largest response that the caller accepts, as a decimal number of
-bytes.
-"""
+"""The request metadata key for the largest response that the caller accepts, as a decimal number of bytes."""
 
 PREFIX_BYTES: Final = 5
 _PREFIX: Final = struct.Struct(">BL")
@@ -109,9 +105,7 @@ class ErrorStatus:
 
 
 class WireError(Exception):
-    """Raised for a gRPC call whose headers or messages are malformed. `error_status` is the status with which the call
-    must end.
-    """
+    """Raised for malformed headers or messages. The call must end with `error_status`."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -286,9 +280,7 @@ class MessageReader:
         self._gzip = gzip
         self._buffer = bytearray()
         self._next_bytes = PREFIX_BYTES
-        """How many bytes the buffer must hold before reading can continue: a prefix, or a prefix and the message that
-        it announced.
-        """
+        """The bytes that the buffer must hold for reading to continue: a prefix, or a prefix and its message."""
 
     @property
     def buffered(self) -> int:
@@ -297,9 +289,7 @@ class MessageReader:
 
     @property
     def missing(self) -> int:
-        """The number of bytes still needed to complete the next message, or its prefix if the length is not known yet.
-        It is 0 if the message is complete.
-        """
+        """The number of bytes missing from the next message, or from its prefix if the length is not known yet."""
         return max(self._next_bytes - len(self._buffer), 0)
 
     def feed(self, data: bytes) -> None:
@@ -326,9 +316,7 @@ class MessageReader:
         return message
 
     def _read_prefix(self) -> None:
-        """Reads the next message's length prefix if it has arrived. Raises: `WireError` if the message is too large or
-        its compression is not declared.
-        """
+        """Reads the next message's length prefix if it has arrived. Raises: `WireError`, as `feed` does."""
         if self._next_bytes > PREFIX_BYTES or len(self._buffer) < PREFIX_BYTES:
             return
         compressed, length = _PREFIX.unpack_from(self._buffer)

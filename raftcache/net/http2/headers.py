@@ -30,9 +30,7 @@ _VALID_FIELD_BYTES_MAX: Final = 256
 
 
 def validate_request(headers: HeaderList) -> str:
-    """Returns what is wrong with a request's headers, or "" if they are valid. It also sets
-    `headers.content_length`.
-    """
+    """Validates the headers of a request."""
     fields = headers.fields
     pseudo: dict[bytes, bytes] = {}
     count = 0
@@ -54,9 +52,7 @@ def validate_request(headers: HeaderList) -> str:
 
 
 def validate_response(headers: HeaderList) -> str:
-    """Returns what is wrong with a response's headers, or "" if they are valid. It also sets
-    `headers.content_length`.
-    """
+    """Validates the headers of a response."""
     fields = headers.fields
     if not fields or fields[0][0] != b":status" or not _is_status(fields[0][1]):
         return "a response begins with a :status of three digits"
@@ -64,16 +60,12 @@ def validate_response(headers: HeaderList) -> str:
 
 
 def validate_trailers(fields: Fields) -> str:
-    """Returns what is wrong with the trailers of a request or response, or "" if they are valid. They must have no
-    pseudo-headers (RFC 9113 §8.1).
-    """
+    """Validates trailers, which must have no pseudo-headers (RFC 9113 §8.1)."""
     return _validate_regular_fields(fields, None)
 
 
 def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
-    """Returns what is wrong with headers that must not be pseudo-headers, or "" if they are valid. A `content-length`
-    is stored in `head`.
-    """
+    """Validates fields that must not be pseudo-headers. A `content-length` is stored in `head`."""
     for field in fields:
         # A good pseudo-header is good only in its place.
         if field in _valid_fields and field[0][:1] != b":":
@@ -97,9 +89,7 @@ def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
 
 
 def _remember(field: Field) -> None:
-    """Adds a header that passed validation to the cache of valid ones, unless it is large or holds a secret. A full
-    cache is cleared first.
-    """
+    """Caches a valid header, unless it is large or holds a secret."""
     if len(field[0]) + len(field[1]) <= _VALID_FIELD_BYTES_MAX and field[0] not in NEVER_INDEXED:
         if len(_valid_fields) >= _VALID_FIELDS_MAX:
             _valid_fields.clear()

@@ -38,9 +38,7 @@ ENTRY_OVERHEAD_BYTES: Final = 32
 
 _STATIC_COUNT: Final = 61
 _INTEGER_BYTES_MAX: Final = 4
-"""The maximum number of continuation bytes of an HPACK integer. They hold 28 bits, more than any valid length or
-index.
-"""
+"""The most continuation bytes of an integer. They hold 28 bits, more than any valid length or index."""
 
 _CACHED_BLOCKS_MAX: Final = 8
 """The number of decoded header blocks cached per connection, enough for a few methods with and without a timeout. A
@@ -55,9 +53,7 @@ _CACHED_LIST_BYTES_MAX: Final = 2_048
 """The size of the largest header list that is cached. A gRPC request has about 500 bytes without a token."""
 
 TIMEOUT_PLACEHOLDER: Final = b"0n"
-"""The value that stands for every well-formed `grpc-timeout` in the header lists of a decoder that separates
-timeouts.
-"""
+"""The value that replaces every well-formed `grpc-timeout` in the lists of a decoder that separates timeouts."""
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
 """The headers that hold secrets. Neither this encoder nor an intermediary may put them into a table, where compression
@@ -72,9 +68,7 @@ those that repeat.
 
 
 class HeaderList:
-    """A decoded HTTP/2 header block. The decoder returns the same object for repeated lists, so validation and parsing
-    results are cached on it.
-    """
+    """A decoded header block, with the cached results of its validation and parsing."""
 
     __slots__ = ("content_length", "error", "fields", "parsed", "too_large")
 
@@ -119,9 +113,7 @@ class _RecentList:
 
 
 class DynamicTable:
-    """HPACK's dynamic table: the recently indexed headers of one direction of a connection, oldest first, bounded in
-    size.
-    """
+    """The recently indexed headers of one direction of a connection, oldest first."""
 
     __slots__ = ("_bytes", "bytes_max", "entries")
 
@@ -132,9 +124,7 @@ class DynamicTable:
         """The capacity of the table. Invariant: the sizes of all entries add up to at most this."""
 
     def add(self, entry: TableEntry) -> None:
-        """Adds a header as the newest entry, and evicts the oldest ones as needed. An entry larger than the table
-        empties it (RFC 7541 §4.4).
-        """
+        """Adds an entry and evicts the oldest as needed. One larger than the table empties it (RFC 7541 §4.4)."""
         self.entries.append(entry)
         self._bytes += entry.size
         if self._bytes > self.bytes_max:
@@ -197,16 +187,12 @@ class HpackDecoder:
         return headers
 
     def cached(self, block: bytes) -> HeaderList | None:
-        """Returns the cached header list for `block`, or None if it is not cached. Blocks that change the dynamic table
-        never are.
-        """
+        """Returns the cached header list for `block`, or None. Blocks that change the table are never cached."""
         cached = self._cache.get(block)
         return None if cached is None else cached[0]
 
     def _decode(self, block: bytes) -> HeaderList:
-        """Decodes a header block that is not cached, and updates the dynamic table as it says. A small block that
-        leaves the table unchanged is then cached. Raises: `HpackError` if it is malformed.
-        """
+        """Decodes a block that is not cached, and caches it if possible. Raises: `HpackError` if it is malformed."""
         table, end = self._table, len(block)
         entries: list[TableEntry] = []
         free_bytes = self._fields_bytes_max
@@ -267,9 +253,7 @@ class HpackDecoder:
         return headers
 
     def _is_secret_at(self, block: bytes, position: int) -> bool:
-        """Returns whether the header at `position` in `block` has exactly the bytes of the last `authorization` header,
-        so that it need not be decoded again.
-        """
+        """Returns whether the bytes at `position` are those of the last `authorization` header."""
         encoded = self._secret_encoded
         return block[position] == encoded[0] and block[position : position + len(encoded)] == encoded
 
@@ -292,9 +276,7 @@ class HpackDecoder:
         return headers
 
     def _entry(self, index: int) -> TableEntry:
-        """Returns the header at an HPACK index, from the static or the dynamic table. Raises: `HpackError` if there is
-        none.
-        """
+        """Returns the header at `index` of the static or the dynamic table. Raises: `HpackError` if there is none."""
         if 0 < index <= _STATIC_COUNT:
             return _STATIC_ENTRIES[index - 1]
         entries = self._table.entries
@@ -318,9 +300,7 @@ class HpackEncoder:
         """
 
     def resize(self, table_bytes_max: int) -> None:
-        """Applies the peer's SETTINGS_HEADER_TABLE_SIZE to the dynamic table, which never grows beyond the default
-        size.
-        """
+        """Applies the peer's SETTINGS_HEADER_TABLE_SIZE. The table never grows beyond the default size."""
         size = min(table_bytes_max, TABLE_BYTES_DEFAULT)
         if size == self._table.bytes_max and not self._resized_to:
             return
@@ -329,9 +309,7 @@ class HpackEncoder:
         self.table_version += 1
 
     def encode(self, fields: Fields) -> bytes:
-        """Returns `fields` as one header block. Headers that are likely to repeat are added to the dynamic table, but
-        secrets never are.
-        """
+        """Returns `fields` as one header block, and updates the dynamic table."""
         parts: list[bytes] = []
         if self._resized_to:
             parts += [_encode_integer(size, 5, 0x20) for size in dict.fromkeys(self._resized_to)]
@@ -342,9 +320,7 @@ class HpackEncoder:
         return b"".join(parts)
 
     def _encode_field(self, field: Field, parts: list[bytes]) -> None:
-        """Appends the HPACK encoding of one header to `parts`: an index if a table has the header, and otherwise a
-        literal. The literal enters the dynamic table unless it is secret, large or unlikely to repeat.
-        """
+        """Appends one encoded header to `parts`, and indexes it unless it is secret, large or unlikely to repeat."""
         name, value = field
         index = STATIC_INDEX.get(field, 0) or self._table.index_of(name, value)
         if index:
@@ -402,9 +378,7 @@ def _decode_timeout(block: bytes, position: int) -> tuple[TableEntry, int]:
 
 
 def _decode_integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:
-    """Decodes the HPACK integer at `position` (RFC 7541 §5.1), and returns it with the position after it. Raises:
-    `HpackError`.
-    """
+    """Returns the integer at `position` (RFC 7541 §5.1) and the position after it. Raises: `HpackError`."""
     full = (1 << prefix_bits) - 1
     try:
         value = block[position] & full
@@ -423,9 +397,7 @@ def _decode_integer(block: bytes, position: int, prefix_bits: int) -> tuple[int,
 
 
 def _decode_string(block: bytes, position: int) -> tuple[bytes, int]:
-    """Decodes the HPACK string at `position` (RFC 7541 §5.2), and returns it with the position after it. Raises:
-    `HpackError`.
-    """
+    """Returns the string at `position` (RFC 7541 §5.2) and the position after it. Raises: `HpackError`."""
     if position >= len(block):
         raise HpackError("a header block ends where a string should begin")
     is_huffman = block[position] & 0x80
@@ -438,9 +410,7 @@ def _decode_string(block: bytes, position: int) -> tuple[bytes, int]:
 
 
 def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
-    """Encodes an HPACK integer with a prefix of `prefix_bits` bits. `pattern` holds the higher bits of the first byte
-    (RFC 7541 §5.1).
-    """
+    """Encodes an integer (RFC 7541 §5.1). `pattern` holds the bits of the first byte above the prefix."""
     full = (1 << prefix_bits) - 1
     if value < full:
         return bytes((pattern | value,))

@@ -91,9 +91,7 @@ that the byte completes, or None until they are needed.
 
 
 def _step(key: int) -> tuple[int, bytes]:
-    """Computes and caches the decoding step for `node << 8 | byte`: the next tree node (shifted left by 8) and the
-    completed symbols. Raises: `HpackError` for EOS.
-    """
+    """Computes, stores and returns the element `key` of `_steps`. Raises: `HpackError` for EOS."""
     node, byte = key >> 8, key & 0xFF
     symbols = bytearray()
     for shift in range(7, -1, -1):

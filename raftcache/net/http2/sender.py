@@ -41,9 +41,7 @@ OUT_BYTES_MAX: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResponseTemplate:
-    """The headers and trailers that many responses share. A connection caches their encoded frames for each
-    template.
-    """
+    """The headers and trailers that many responses share. A connection caches their encoded frames."""
 
     head: Fields
     trailers: Fields
@@ -63,14 +61,10 @@ full cache is cleared.
 
 
 class Http2Sender:
-    """The sending half of an HTTP/2 connection. It encodes frames into `out`, and queues the data that flow control
-    does not allow yet.
-    """
+    """Encodes frames into `out`, and queues the data that flow control does not allow yet."""
 
     def __init__(self, on_end: Callable[[Http2Stream], None]) -> None:
-        """Creates the sending half of an HTTP/2 connection, with the protocol's default flow-control windows. It calls
-        `on_end(stream)` after it has produced the last frame of a stream.
-        """
+        """`on_end(stream)` is called after the last frame of a stream was produced."""
         self._on_end = on_end
         self.out: list[bytes] = []
         """The encoded frames that wait to be written to the transport, in order."""
@@ -84,9 +78,7 @@ class Http2Sender:
         self.unsent = 0
         """The bytes of DATA that wait in the queues of all streams."""
         self.finished = 0
-        """The number of streams that this end has completed. The flood limits use it as their measure of useful
-        work.
-        """
+        """The number of streams that this end has completed, by which the flood limits measure useful work."""
         self.framed_bytes = 0
         """The total bytes of DATA sent through the streams' queues, which includes all large messages. The peer may
         send WINDOW_UPDATEs in proportion to it.
@@ -110,9 +102,7 @@ class Http2Sender:
     # --- The interface for the layer above ----------------------------------------------------------------------------
 
     def respond(self, stream: Http2Stream, template: ResponseTemplate, body: bytes) -> None:
-        """Sends a complete response: the template's headers, `body`, and the template's trailers. What flow control
-        does not allow yet is queued.
-        """
+        """Sends a complete response: the template's headers, `body`, and the template's trailers."""
         length = len(body)
         if not self._can_send_now(stream, length):
             self.respond_in_chunks(stream, template, [body])
@@ -135,18 +125,13 @@ class Http2Sender:
         self._on_end(stream)
 
     def respond_in_chunks(self, stream: Http2Stream, template: ResponseTemplate, chunks: list[bytes]) -> None:
-        """Sends a complete HTTP/2 response (headers, body and trailers) whose body is the concatenation of `chunks`.
-
-        The chunks are not joined first. Whatever flow control does not allow yet is queued.
-        """
+        """Sends a complete response whose body consists of `chunks`, without joining them first."""
         self.send_headers(stream, template.head)
         self.send_data(stream, chunks)
         self.end(stream, template.trailers)
 
     def request(self, stream: Http2Stream, template: RequestTemplate, body: bytes) -> None:
-        """Sends a complete request: the template's headers and `body`, which ends the stream. What flow control does
-        not allow yet is queued.
-        """
+        """Sends a complete request: the template's headers and `body`, which ends the stream."""
         length = len(body)
         if not self._can_send_now(stream, length):
             self.send_headers(stream, template.head)
@@ -167,9 +152,7 @@ class Http2Sender:
         self._on_end(stream)
 
     def _can_send_now(self, stream: Http2Stream, length: int) -> bool:
-        """Returns whether a body of `length` bytes can bypass the queues: it fits one frame and all windows, and no
-        other data is waiting.
-        """
+        """Returns whether a body of `length` bytes can bypass the queues."""
         return (
             length <= self.window
             and length <= self._out_free_bytes
@@ -187,9 +170,7 @@ class Http2Sender:
             self._finish(stream)
 
     def send_data(self, stream: Http2Stream, chunks: list[bytes]) -> None:
-        """Sends `chunks` as DATA, and queues what flow control does not allow yet. Each chunk is counted in
-        `stream.chunks_taken` once all of it is sent.
-        """
+        """Sends `chunks` as DATA. Each is counted in `stream.chunks_taken` once all of it is sent."""
         assert stream.trailers is None, f"DATA behind the trailers of stream {stream.id}"
         assert not stream.local_ended, f"DATA after the end of stream {stream.id}"
         if stream.queue is None:
@@ -200,9 +181,7 @@ class Http2Sender:
         self._send_queued()
 
     def end(self, stream: Http2Stream, trailers: Fields) -> None:
-        """Ends the stream after its queued data, with `trailers`. Without trailers it sends an empty DATA frame, which
-        is how a request ends.
-        """
+        """Ends the stream after its queued data. A request ends with empty `trailers`."""
         assert not stream.local_ended, f"stream {stream.id} is ended twice"
         if stream.queue:
             stream.trailers = trailers
@@ -222,18 +201,14 @@ class Http2Sender:
     # --- Windows ------------------------------------------------------------------------------------------------------
 
     def on_window_update(self, increment: int) -> None:
-        """Widens the connection's send window by `increment`, and sends the data that now fits. Raises:
-        `ConnectionViolation` if the window overflows.
-        """
+        """Widens the connection's window, and sends what now fits. Raises: `ConnectionViolation` on overflow."""
         self.window += increment
         if self.window > WINDOW_MAX:
             raise ConnectionViolation(FLOW_CONTROL_ERROR, "the connection's window has grown beyond 2**31-1")
         self._send_queued()
 
     def on_stream_window_update(self, stream: Http2Stream, increment: int) -> None:
-        """Widens one stream's send window by `increment`, and sends the data that now fits. Raises: `StreamViolation`
-        if the window overflows.
-        """
+        """Widens one stream's window, and sends what now fits. Raises: `StreamViolation` on overflow."""
         stream.send_window += increment
         if stream.send_window > WINDOW_MAX:
             raise StreamViolation(stream.id, FLOW_CONTROL_ERROR, "the stream's window has grown beyond 2**31-1")
@@ -265,9 +240,7 @@ class Http2Sender:
             self._send_queued()
 
     def data_to_send(self) -> bytes:
-        """Removes and returns the bytes to write to the transport now, which may be none. The caller repeats it until
-        the result is empty.
-        """
+        """Removes and returns the next bytes to write. The caller repeats this until the result is empty."""
         if self._sendable:
             self._send_queued()
         out = self.out
@@ -279,9 +252,7 @@ class Http2Sender:
     # --- Round robin over the queues ----------------------------------------------------------------------------------
 
     def _schedule(self, stream: Http2Stream) -> None:
-        """Adds a stream with queued data to the round-robin list, unless it is there already or its window is
-        closed.
-        """
+        """Adds a stream to the round robin, unless it is there already or its window is closed."""
         if not stream.scheduled and stream.send_window > 0:
             stream.scheduled = True
             self._sendable.append(stream)
@@ -300,9 +271,7 @@ class Http2Sender:
                 self._send_end(stream, stream.trailers)
 
     def _send_frame(self, stream: Http2Stream) -> None:
-        """Sends one DATA frame from the stream's queue, with as many chunks as fit. The last chunk may be sent in
-        part.
-        """
+        """Sends one DATA frame with as much of the stream's queue as fits."""
         queue = stream.queue
         assert queue, f"stream {stream.id} is in the round with nothing to send"
         size_max = min(self.window, stream.send_window, frames.FRAME_BYTES_DEFAULT)
@@ -330,9 +299,7 @@ class Http2Sender:
         self.out.append(frames.frame(DATA, 0, stream.id, payload))
 
     def _send_end(self, stream: Http2Stream, trailers: Fields) -> None:
-        """Sends the frame that ends this side of a stream: `trailers` if there are any, and otherwise an empty DATA
-        frame with END_STREAM.
-        """
+        """Ends this side of a stream with `trailers`, or with an empty DATA frame if there are none."""
         if trailers:
             self.send_headers(stream, trailers, end=True)
         else:

@@ -50,24 +50,17 @@ class Http2ServerConnection(Http2Connection):
         self.sender.out.append(frames.goaway(self._last_stream_id, NO_ERROR))
 
     def _last_peer_stream_id(self) -> int:
-        """Returns the stream id to send in a GOAWAY: the highest that the client has opened, but never above the one in
-        an earlier final GOAWAY.
-        """
         # §6.8: never above an earlier GOAWAY. The client may have retried the later streams elsewhere.
         return min(self._last_stream_id, self._accepted_max)
 
     def _is_ignored(self, stream_id: int) -> bool:
-        """Returns whether the client opened this stream after the server's final GOAWAY, so that its frames are dropped
-        silently.
-        """
+        """Returns whether the client opened this stream after the server's final GOAWAY."""
         return stream_id > self._accepted_max
 
     def _on_header_list(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
-        """Handles a decoded header block from the client: validates it and opens a new request stream, or treats it as
-        the trailers of an earlier one. `ended` is the block's END_STREAM flag.
+        """Opens a new request stream, or handles the trailers of an earlier one.
 
-        Raises: `StreamViolation` for invalid headers or too many streams; `ConnectionViolation` for an invalid stream
-        id.
+        Raises: `StreamViolation` for invalid headers or too many streams; `ConnectionViolation` for a bad stream id.
         """
         if stream_id <= self._last_stream_id:
             self._on_trailers(stream_id, headers, ended)
@@ -92,9 +85,7 @@ class Http2ServerConnection(Http2Connection):
         self._events.append(HeadersReceived(stream, headers, b"", ended))
 
     def _on_trailers(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
-        """Handles a second header block on a stream as the trailers that end the request, and reports it as empty final
-        data. Raises: `StreamViolation` or `ConnectionViolation` if they are invalid or the request has already ended.
-        """
+        """Reports a request's trailers as empty final data. Raises: `StreamViolation`, `ConnectionViolation`."""
         stream = self.streams.get(stream_id)
         if stream is None:
             if self._is_idle(stream_id):
@@ -112,17 +103,12 @@ class Http2ServerConnection(Http2Connection):
         """Does nothing: after the request is complete, the stream stays open for the response."""
 
     def _on_local_ended(self, stream: Http2Stream) -> None:
-        """Closes a stream whose response is complete. If the request is not, RST_STREAM tells the client to stop
-        sending (RFC 9113 §8.1).
-        """
+        """Closes a stream whose response is complete, and resets it if its request is not (RFC 9113 §8.1)."""
         if self.streams.pop(stream.id, None) is not None and not stream.remote_ended:
             self._write_reset(stream.id, NO_ERROR)
 
     def _on_reset(self, stream: Http2Stream, code: int) -> None:
-        """Reports the client's RST_STREAM as a `StreamReset` event, so that the stream's call is cancelled."""
         self._events.append(StreamReset(stream, code))
 
     def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
-        """Ignores the client's GOAWAY: the client opens no more streams, and closes the connection when it has its
-        responses.
-        """
+        """Does nothing: the client closes the connection by itself when it has its responses."""

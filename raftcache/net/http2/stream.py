@@ -9,9 +9,7 @@ from raftcache.net.http2.hpack import Fields, HeaderList
 
 
 class Http2Stream:
-    """The state of one HTTP/2 stream. It stays in its connection's `streams` until both sides have ended it, or one has
-    reset it.
-    """
+    """One stream. It stays in its connection's `streams` until both sides have ended it, or one has reset it."""
 
     __slots__ = (
         "call",
@@ -56,9 +54,7 @@ class Http2Stream:
         self.scheduled = False
         """Whether the stream is in the sender's round-robin list of streams that can send."""
         self.chunks_taken = 0
-        """How many of the chunks given to `send_data` were sent completely since the layer above last reset this
-        count.
-        """
+        """How many chunks of `send_data` were sent completely since the layer above last reset this count."""
         self.call: Any = None
         """A slot for the gRPC call that uses this stream. The HTTP/2 layer does not look at it."""
 
@@ -109,9 +105,7 @@ class StreamReset:
 
 @dataclass(slots=True)
 class StreamRefused:
-    """The event for a stream that the server has not processed (RFC 9113 §8.7). Its request had no effect, and may be
-    retried.
-    """
+    """The event for a stream that the server has not processed, so that it may be retried (RFC 9113 §8.7)."""
 
     stream: Http2Stream
 
