@@ -30,9 +30,7 @@ def redact_keys(text: str) -> str:
 
 @dataclass(slots=True)
 class JournalEvent:
-    """An event in a node's journal, such as an election. It may stand for `count` events of the same name that happened
-    within a second.
-    """
+    """An event in a journal. It may stand for `count` events of the same name that happened within a second."""
 
     id: str
     time_ms: int

@@ -9,9 +9,7 @@ from typing import Any
 
 @dataclass(slots=True, kw_only=True)
 class NodeFacts:
-    """A node's version, settings, disk, memory, file limits and certificates, as reported to `raftcache doctor`. It
-    holds no secrets. A field that a later release adds needs a default.
-    """
+    """One node's report. It holds no secrets. A field that a later release adds needs a default."""
 
     version: str
     build: str
@@ -41,8 +39,6 @@ class NodeFacts:
 
     @staticmethod
     def decode(text: str) -> "NodeFacts":
-        """Parses the JSON in which a node reports its version, settings and resources to `raftcache doctor`, ignoring
-        fields that later releases have added.
-        """
+        """Parses a report from JSON, and ignores fields that later releases have added."""
         known = {each.name for each in fields(NodeFacts)}
         return NodeFacts(**{name: value for name, value in json.loads(text).items() if name in known})

@@ -48,8 +48,8 @@ class EventJournal:
     def __init__(
         self, node: int, name: str, wall_ms: Callable[[], int], *, run: str, bytes_max: int = BYTES_MAX
     ) -> None:
-        """Creates an empty store of cluster events, limited to `bytes_max`, for the node with the id `node` and this
-        `name`. `run` is the prefix of its event ids, and must be unique to this process across the cluster.
+        """`node` and `name` identify this node. `run` is the prefix of its event ids, and must be unique to this
+        process across the cluster.
         """
         self.run = run
         self.version = 0
@@ -70,9 +70,7 @@ class EventJournal:
         self._aggregates: dict[tuple[str, str], JournalEvent] = {}
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
-        """Stores an event that happened on this node, if it is of a kind that `raftcache events` shows. When many of
-        one name happen within a second, the later ones are merged into one event with a count.
-        """
+        """Stores or aggregates an event of this node, if it is one of `JOURNALED_EVENTS`."""
         if name not in JOURNALED_EVENTS:
             return
         shard = fields.get("shard")
@@ -95,9 +93,7 @@ class EventJournal:
                 self._aggregate(event)
 
     def end_round(self) -> None:
-        """Ends the period within which a burst of similar events is merged: stores the merged events, and starts
-        counting anew. Call it once a second.
-        """
+        """Stores the aggregates and begins a new round. Call it once a second."""
         with self._lock:
             for event in self._aggregates.values():
                 event.shards = sorted(set(event.shards))
@@ -106,9 +102,7 @@ class EventJournal:
             self._round.clear()
 
     def merge(self, lines: Iterable[str]) -> None:
-        """Adds the encoded events in `lines` that the journal lacks. Raises: `ValueError` at the first line that is not
-        an event.
-        """
+        """Adds the encoded events that the journal lacks. Raises: `ValueError` at the first malformed line."""
         with self._lock:
             for line in lines:
                 if line not in self._events:
@@ -125,9 +119,7 @@ class EventJournal:
             return sorted(line for line, event in self._events.items() if wanted.matches(event))[-wanted.limit :]
 
     def _aggregate(self, event: JournalEvent) -> None:
-        """Merges `event`, which is part of a burst, into the pending summary event with the same name and reason, or
-        starts one.
-        """
+        """Merges `event` into this round's aggregate with the same name and reason, or starts one."""
         key = event.name, event.fields.get("reason", "")
         if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
             key = event.name, ""
@@ -140,9 +132,7 @@ class EventJournal:
             }
 
     def _add(self, line: str, event: JournalEvent) -> None:
-        """Stores an event under its encoded line, and drops old events while the journal is too large. The caller holds
-        the lock.
-        """
+        """Stores an event, and drops old ones while the journal is too large. The caller holds the lock."""
         if len(line) > LINE_BYTES_MAX:
             event.fields = {}
             line = event.encode()

@@ -39,9 +39,7 @@ class LineWriter:
         self._stream = stream
         self._lines: queue.SimpleQueue[bytes | threading.Event] = queue.SimpleQueue()
         self._torn = b""
-        """A newline if the last line was only partly written, so that the next one starts on its own line; otherwise
-        empty.
-        """
+        """The newline that must precede the next line if the last was only partly written; otherwise empty."""
         self._lost_reported = 0
         self.lost = 0
         # A daemon: the process may end while nobody takes its lines.
@@ -70,9 +68,7 @@ class LineWriter:
         written.wait(FLUSH_SECONDS)
 
     def _write_all(self) -> None:
-        """Writes queued log lines for ever, in the background thread, and wakes each `flush` whose lines are
-        written.
-        """
+        """Writes queued lines for ever in the background thread, and wakes each `flush` whose lines are written."""
         while True:
             line = self._lines.get()
             if isinstance(line, threading.Event):
@@ -81,9 +77,7 @@ class LineWriter:
                 self._write(self._torn + line)
 
     def _write(self, data: bytes) -> None:
-        """Writes one log line to the stream, or counts it as lost if that fails. After a partly written line, the next
-        begins with a newline.
-        """
+        """Writes one line to the stream, or counts it as lost if that fails."""
         rest = data
         try:
             while rest:
@@ -104,9 +98,7 @@ class StandardError:
     """
 
     def write(self, data: bytes) -> int:
-        """Writes some or all of `data` and returns the number of bytes written. If the descriptor is non-blocking and
-        full, it waits and returns 0.
-        """
+        """Writes to the descriptor. If that is non-blocking and full, it waits for space and returns 0."""
         try:
             return os.write(2, data)
         except BlockingIOError:
@@ -117,7 +109,6 @@ class StandardError:
             return 0
 
     def isatty(self) -> bool:
-        """Returns whether standard error is a terminal."""
         return os.isatty(2)
 
 
@@ -137,9 +128,7 @@ class RotatingFile:
         self._free_bytes_min = free_bytes_min
 
     def write(self, data: bytes) -> int:
-        """Appends some or all of `data`, and returns the number of bytes written. Raises: `OSError`, also if the disk is
-        nearly full.
-        """
+        """Appends to the file. Raises: `OSError`, also if the disk is nearly full."""
         path = self._paths[0]
         disk = os.statvfs(os.path.dirname(path) or ".")
         if disk.f_bavail * disk.f_frsize < self._free_bytes_min:
@@ -160,5 +149,4 @@ class RotatingFile:
                 os.replace(newer, older)
 
     def isatty(self) -> bool:
-        """Returns False: a file is no terminal."""
         return False

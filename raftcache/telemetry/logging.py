@@ -61,9 +61,8 @@ class EventLogger:
         wall_ms: Callable[[], int],
         fields: Mapping[str, object] | None = None,
     ) -> None:
-        """Creates a structured logger that writes to `stream` from a background thread. `level` and `format` take the
-        values of the settings `log.level` and `log.format`; `auto` chooses columns on a terminal, and JSON otherwise.
-        `fields` are added to every line.
+        """`level` and `format` take the values of the settings `log.level` and `log.format`; `auto` chooses columns on
+        a terminal, and JSON otherwise. `fields` are added to every line.
         """
         self._level = EventLevel[level.upper()]
         self._wall_ms = wall_ms
@@ -141,9 +140,7 @@ class EventLogger:
             root.setLevel(level_before)
 
     def _drop_or_stamp(self, _logger: object, _method: str, fields: Fields) -> Fields:
-        """Processes an event for structlog: drops it if the rate limit says so, and otherwise adds the timestamp and
-        the counts of suppressed and lost lines.
-        """
+        """Drops a rate-limited event, and gives any other its timestamp and the counts of suppressed and lost lines."""
         always = fields.pop("_always", False)
         if not always:
             suppressed = self._repeats.admit(fields)
@@ -159,9 +156,7 @@ class EventLogger:
 
 
 class _RepeatLimiter:
-    """The log's rate limiter. It counts events in time windows, by their name and the fields that identify their
-    source.
-    """
+    """Counts events in time windows, by their name and the fields that identify their source."""
 
     __slots__ = ("_monotonic_ns", "_windows")
 
@@ -195,18 +190,13 @@ class _RepeatLimiter:
 
 
 class _StdlibHandler(logging.Handler):
-    """A handler for the standard `logging` module that writes each record as a `library_log` event, with the logger's
-    name and the message as fields.
-    """
+    """Writes each record of the standard `logging` module as a `library_log` event."""
 
     def __init__(self, log: EventLogger) -> None:
         super().__init__()
         self._log = log
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Writes a record of the standard `logging` module to the node's log as a `library_log` event, with its
-        exception and traceback if it has one.
-        """
         fields: dict[str, object] = {"logger": record.name, "message": record.getMessage()}
         if record.exc_info and record.exc_info[1] is not None:
             fields["error"] = repr(record.exc_info[1])
@@ -238,9 +228,7 @@ def _render_json(_logger: object, _method: str, fields: Fields) -> str:
 
 
 def _json_safe(value: object) -> object:
-    """Returns `value` in a form that JSON holds exactly. Huge integers and non-finite floats become strings, and bytes
-    are replaced by their length.
-    """
+    """Returns `value` in a form that JSON holds exactly, with bytes replaced by their length."""
     if isinstance(value, bool | str) or value is None:
         return value
     if isinstance(value, int):

@@ -35,9 +35,7 @@ class LoopLagMonitor:
         stall_ns: int = NS_PER_SECOND,
         on_stall: Callable[[int], None] | None = None,
     ) -> None:
-        """Creates a monitor of how late the event loop runs its timers, which measures once it is started. `lags`
-        receives every measurement. `on_stall` is called with each lag of `stall_ns` or more, in nanoseconds.
-        """
+        """`lags` receives every measurement. `on_stall` gets each lag of `stall_ns` or more, in nanoseconds."""
         self._lags = lags
         self._monotonic_ns = monotonic_ns
         self._stall_ns = stall_ns

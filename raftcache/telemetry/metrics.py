@@ -29,16 +29,12 @@ NS_PER_SECOND = 1_000_000_000
 
 
 class FastHistogram:
-    """A Prometheus-style histogram without locks. Only the event loop's thread may use it, which also serves the
-    scrapes.
-    """
+    """A histogram without locks. Only the event loop's thread, which also serves the scrapes, may use it."""
 
     __slots__ = ("_sum", "bounds", "counts")
 
     def __init__(self, bounds: Iterable[float]) -> None:
-        """Creates an empty histogram. `bounds` are the inclusive upper bounds of the buckets, ascending. One more
-        bucket takes everything above the last.
-        """
+        """`bounds` are the buckets' inclusive upper bounds, ascending. One more bucket takes all higher values."""
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(self.bounds) + 1)
         self._sum = 0.0
@@ -64,9 +60,7 @@ class FastHistogram:
 
 
 class Metrics:
-    """The counters and histograms that a node updates as things happen. It is also the Prometheus collector that
-    exports them.
-    """
+    """The Prometheus collector for the counters and histograms that a node updates as things happen."""
 
     __slots__ = (
         "_batch_errors",
@@ -97,9 +91,7 @@ class Metrics:
     )
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
-        """Creates a node's Prometheus counters and histograms, and registers them in `registry`, or in a new registry
-        that also has the process's own metrics.
-        """
+        """Registers the metrics in `registry`, or in a new one that also has the process's own metrics."""
         self.registry = registry = new_registry() if registry is None else registry
         self._histograms: list[tuple[Metric, FastHistogram]] = []
         self.wal_fsync_seconds = self._add_histogram(names.WAL_FSYNC_SECONDS)
@@ -180,9 +172,7 @@ class Metrics:
         return self.collect()
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Yields the histograms and the counters of calls and of written bytes as metric families. The registry calls
-        it once for each scrape.
-        """
+        """Yields the metric families for one scrape."""
         for metric, histogram in self._histograms:
             family = _histogram_family(metric)
             histogram.add_to(family, [])

@@ -8,9 +8,7 @@ from raftcache.telemetry.names import EVENTS
 
 
 class TelemetryObserver:
-    """Turns the events and timings that a node reports to its `Observer` into Prometheus metrics and log lines, and
-    passes the events on to further `recorders`. It runs on the event loop, once for each batch or rare event.
-    """
+    """The `Observer` of a real node. It runs on the event loop, once for each batch or rare event."""
 
     __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
 
@@ -32,9 +30,7 @@ class TelemetryObserver:
         }
 
     def event(self, name: str, **fields: object) -> None:
-        """Counts an event, such as an election, in the metrics, logs it, and passes it to the recorders that keep a
-        history. `name` is one of `names.EVENTS`.
-        """
+        """Counts and logs an event of `names.EVENTS`, and passes it to the recorders that keep a history."""
         # Counted whether or not it is written: rate limits and levels are the log's business.
         self._metrics.event(name if name in EVENTS else "unknown_event")
         counted = self._outcomes.get(name)
@@ -59,9 +55,7 @@ class TelemetryObserver:
         self._metrics.wal_write_bytes += written_bytes
 
     def applied(self, took_ns: int, commands: int) -> None:
-        """Records how long the state machine took to apply a batch. `commands` is unused, because the scrape reads that
-        count from the replicas.
-        """
+        """Records the time to apply a batch. `commands` is unused, because a scrape reads it from the replicas."""
         del commands
         self._metrics.apply_seconds.observe(took_ns / NS_PER_SECOND)
 

@@ -13,9 +13,7 @@ PROBLEMS_MAX = 8_192
 
 
 class ProblemEvents(NamedTuple):
-    """The names of the logged events that begin and end one kind of problem, such as a full disk. `code` identifies
-    that problem in `raftcache status`.
-    """
+    """The events that begin and end the problem that `raftcache status` reports as `code`."""
 
     code: str
     subject: str
@@ -57,9 +55,7 @@ class ProblemTimes:
         self._wall_ms = wall_ms
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
-        """Notes the current time as the start of each problem, such as a full disk, that the logged event `name`
-        begins, and forgets the problems that it ends. `fields` name the affected peer or shard.
-        """
+        """Notes the start of each problem that the event `name` begins, and forgets those that it ends."""
         if name == "leader_changed" and not fields.get("leader"):
             name = "leader_lost"
         for code, subject, begins, ends in PROBLEM_EVENTS:

@@ -13,9 +13,7 @@ class ShardSample:
 
     shard: int
     role: str
-    """The replica's role: `leader`, `follower`, `candidate`, `pre-candidate`, `learner`, or `stopped` if it does not
-    serve.
-    """
+    """One of `leader`, `follower`, `candidate`, `pre-candidate`, `learner`, or `stopped` if it does not serve."""
     has_leader: bool
     term: int
     commit_index: int

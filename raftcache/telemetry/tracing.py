@@ -52,9 +52,7 @@ class Span(Protocol):
         ...
 
     def traceparent(self) -> str:
-        """Returns the W3C `traceparent` with which another node continues this trace, or an empty string if there is no
-        trace.
-        """
+        """Returns the W3C `traceparent` with which another node continues this trace, or "" if there is no trace."""
         ...
 
     def __enter__(self) -> Self:
@@ -95,25 +93,20 @@ class _NoSpan:
     recording = False
 
     def set(self, name: str, value: Attribute) -> None:
-        """Discards the attribute, because tracing is off."""
         del name, value
 
     def end(self, error: str = "") -> None:
-        """Does nothing, because tracing is off."""
         del error
 
     def traceparent(self) -> str:
-        """Returns an empty string, because tracing is off and there is no trace to continue."""
         return ""
 
     def __enter__(self) -> Self:
-        """Returns this placeholder span, so that `with` blocks work while tracing is off."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Does nothing, because tracing is off. An exception passes on."""
         del kind, error, traceback
 
 
@@ -124,12 +117,10 @@ class _NoTracer:
     active = False
 
     def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
-        """Returns `NO_SPAN`, which records nothing, because tracing is off."""
         del name, parent, traceparent
         return NO_SPAN
 
     def close(self) -> None:
-        """Does nothing, because tracing is off and there are no spans to export."""
         return
 
 
@@ -161,9 +152,7 @@ def make_tracer(
 
 
 def _console_exporter() -> "SpanExporter":
-    """Returns an OpenTelemetry exporter that prints spans to standard error. Raises: `ConfigError` if the SDK is not
-    installed.
-    """
+    """Returns an exporter that prints spans to standard error. Raises: `ConfigError` if the SDK is not installed."""
     _require("opentelemetry.sdk.trace.export", kind="console", extra="server")
     from opentelemetry.sdk.trace.export import ConsoleSpanExporter
 
@@ -237,9 +226,7 @@ class _OtelTracer:
         self._tracer = provider.get_tracer("raftcache.node", VERSION)
 
     def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
-        """Starts an OpenTelemetry span below `parent`, or else below the remote span that the W3C `traceparent` names,
-        or else as a new trace. Returns `NO_SPAN` for a new trace that is not sampled.
-        """
+        """Starts a span, or returns `NO_SPAN` for a new trace that is not sampled."""
         assert name in SPANS, f"{name} is not in names.SPANS"
         # An empty context, never the current one: a span's parent is what the caller says, not what happens to be open.
         context = self._empty_context
@@ -280,7 +267,6 @@ class _OtelSpan:
         self.inner.set_attribute(f"raftcache.{name}", value)
 
     def end(self, error: str = "") -> None:
-        """Ends the span, as failed if `error` gives a reason. A second call does nothing."""
         if not self.inner.is_recording():
             return
         if error:
@@ -291,22 +277,17 @@ class _OtelSpan:
         self.inner.end()
 
     def traceparent(self) -> str:
-        """Returns the W3C `traceparent` with which another node continues this trace, or an empty string if the span
-        has no valid context.
-        """
         context = self.inner.get_span_context()
         if not context.is_valid:
             return ""
         return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
 
     def __enter__(self) -> Self:
-        """Returns this span, which ends when the `with` block is left."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Ends the span, as failed with the exception's class name if one is leaving the `with` block."""
         del error, traceback
         # Record only the class, because the message may quote a user's data.
         self.end("" if kind is None else kind.__name__)
