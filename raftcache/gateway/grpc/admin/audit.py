@@ -15,15 +15,11 @@ from raftcache.gateway.grpc.admin.rules import Audit
 from raftcache.node.admin.auth.caller import AdminCaller
 
 ELEMENTS_MAX: Final = 32
-"""The most elements of a request's repeated field that a line of the audit log shows. It is enough for all roles of a
-user.
-"""
+"""The most elements of a repeated field that the audit log shows. It is enough for all roles of a user."""
 
 
 class CallAuditor:
-    """Writes the calls of one admin method to the audit log: all, none, or one a minute for each backup, as the
-    method's `Audit` value says.
-    """
+    """Writes the calls of one admin method to the audit log, as often as its `Audit` value says."""
 
     def __init__(self, audit: Audit, clock: Clock) -> None:
         self._audit = audit

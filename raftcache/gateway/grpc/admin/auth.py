@@ -34,9 +34,7 @@ Choice = TypeVar("Choice", bound=StrEnum)
 
 
 class AuthService:
-    """The gRPC handlers that switch access control on and off, and manage users, roles and API tokens. Each converts
-    its protobuf request, lets the node's `ClusterAdmin` do the work, and converts the result into the response.
-    """
+    """The handlers that switch access control on and off, and manage users, roles and API tokens."""
 
     def __init__(self, admin: ClusterAdmin, clock: Clock) -> None:
         self._admin = admin
@@ -56,9 +54,7 @@ class AuthService:
         )
 
     async def get_auth_status(self, _: auth_pb2.GetAuthStatusRequest) -> auth_pb2.GetAuthStatusResponse:
-        """Returns whether access control is on, the numbers of users, roles and tokens, and for each node whether it
-        makes clients sign in and whether its copy of the users and roles is up to date.
-        """
+        """Returns a summary of access control, and whether each node enforces it with current users and roles."""
         metadata, nodes = await self._admin.auth.status()
         table, now_ms = metadata.auth, self._clock.wall_ms()
         response = auth_pb2.GetAuthStatusResponse(
@@ -209,9 +205,7 @@ class AuthService:
     async def list_tokens(
         self, request: auth_pb2.ListTokensRequest, caller: AdminCaller
     ) -> auth_pb2.ListTokensResponse:
-        """Returns one page of the tokens of one user or of all. A caller who is not an administrator sees
-        only its own.
-        """
+        """Returns one page of the tokens of one user or of all. Only an administrator sees those of others."""
         table = await self._admin.auth_table.read()
         user = request.user if caller.has(Privilege.ADMIN) else caller.verified_user
         if user:
@@ -222,10 +216,8 @@ class AuthService:
 
 
 def _page(names: Iterable[str], after: str, message: Callable[[str], Entry]) -> tuple[list[Entry], str]:
-    """Returns one page of a listing of users, roles or tokens, and the cursor for the next page.
-
-    It sorts `names`, skips those up to and including the cursor `after`, and builds a protobuf entry for each with
-    `message(name)` until the page has about `PAGE_BYTES`. The new cursor is the page's last name, or "" at the end.
+    """Returns about `PAGE_BYTES` of entries for the names that sort after `after`, and the next cursor, which is "" at
+    the end.
     """
     ordered = sorted(names)
     entries: list[Entry] = []
@@ -239,7 +231,6 @@ def _page(names: Iterable[str], after: str, message: Callable[[str], Entry]) -> 
 
 
 def _change_message(change: AuthChange) -> auth_pb2.AuthChange:
-    """Converts the outcome of a change of access control into its protobuf message."""
     return to_message(auth_pb2.AuthChange, change)
 
 
@@ -249,7 +240,6 @@ def _token_message(token_id: str, token: Token) -> auth_pb2.Token:
 
 
 def _rights_message(role: Role) -> auth_pb2.Rights:
-    """Converts the grants and privileges of a role into their protobuf message."""
     keys = [to_message(auth_pb2.KeyGrant, grant) for grant in role.keys]
     channels = [to_message(auth_pb2.ChannelGrant, grant) for grant in role.channels]
     return to_message(auth_pb2.Rights, role, keys=keys, channels=channels)

@@ -17,9 +17,7 @@ from raftcache.statemachine.operations.internal.restore import SavedKey
 
 
 class BackupService:
-    """Implements the gRPC admin methods for backup and restore, by converting protobuf messages to and from the calls
-    of `BackupAdmin`.
-    """
+    """The gRPC handlers in front of `BackupAdmin`."""
 
     def __init__(self, admin: ClusterAdmin, authorizer: Authorizer) -> None:
         self._admin = admin
@@ -85,9 +83,7 @@ class BackupService:
         )
 
     async def restore_keys(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
-        """Writes one batch of a backup's keys, or of its internal records such as fencing tokens, into the cluster that
-        is being restored.
-        """
+        """Restores one batch of a backup's keys, or of its internal records such as fencing tokens."""
         # This runs for every key of a backup, for which `from_message` is too slow.
         keys = [
             SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms, of.is_root)

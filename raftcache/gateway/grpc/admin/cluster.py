@@ -24,9 +24,7 @@ _ACTIONS = {
 
 
 class ClusterService:
-    """Implements the gRPC admin methods for the cluster, its nodes and its shards, by converting protobuf messages to
-    and from the calls of `ClusterAdmin`.
-    """
+    """The gRPC handlers in front of `ClusterAdmin`."""
 
     def __init__(self, admin: ClusterAdmin, gateway: Gateway) -> None:
         self._admin = admin
@@ -51,9 +49,7 @@ class ClusterService:
         return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
 
     def _public_cluster_id(self, cluster: int) -> int:
-        """Returns the cluster id that clients see. It differs from the stored id `cluster` if the nodes have a realm
-        (the setting `node.realm`, a name that keeps a staging copy of a cluster apart from the original).
-        """
+        """Returns the cluster id that clients see. It differs from the stored `cluster` if `node.realm` is set."""
         return int(self._gateway.routes.cluster() or cluster)
 
     async def join_node(self, request: admin_pb2.JoinNodeRequest, caller: AdminCaller) -> admin_pb2.JoinNodeResponse:
@@ -64,9 +60,7 @@ class ClusterService:
     async def replace_node(
         self, request: admin_pb2.ReplaceNodeRequest, caller: AdminCaller
     ) -> admin_pb2.ReplaceNodeResponse:
-        """Begins to move all replicas of the named nodes to a fresh node or host, after which the old nodes are
-        removed. It returns the ids of the background jobs that do so.
-        """
+        """Starts the jobs that move all replicas of some nodes to a fresh node or host, and remove the old nodes."""
         origin = caller.job_origin(reason=request.reason, key=request.key)
         submitted = await self._admin.node_replace(
             [NodeId(node) for node in request.nodes],
@@ -81,17 +75,14 @@ class ClusterService:
         )
 
     async def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
-        """Removes a node that holds no replicas from the cluster. With `dry_run`, it only describes what it would
-        do.
-        """
+        """Removes a node that holds no replicas from the cluster."""
         description = await self._admin.node_remove(NodeId(request.node), dry_run=request.dry_run)
         return admin_pb2.RemoveNodeResponse(description=description)
 
     async def change_replicas(
         self, request: admin_pb2.ChangeReplicasRequest, caller: AdminCaller
     ) -> admin_pb2.ChangeReplicasResponse:
-        """Starts a background job that adds, removes, moves or promotes one replica of a shard, and returns the job's
-        id.
+        """Starts a job that adds, removes, moves or promotes one replica of a shard.
 
         Raises: `InvalidRequest` for an unknown action, or unless `target_node` is set for a move and only then.
         """
@@ -111,9 +102,7 @@ class ClusterService:
         return admin_pb2.ChangeReplicasResponse(description=submitted.description, job=job_id_of(submitted))
 
     async def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
-        """Transfers the Raft leadership of a shard to another voter, which is the one on `target_node` if the request
-        names one.
-        """
+        """Transfers the leadership of a shard to `target_node` or, if that is unset, to any other voter."""
         target = NodeId(request.target_node) if request.HasField("target_node") else None
         description = await self._admin.transfer_leader(ShardId(request.shard), target)
         return admin_pb2.TransferLeaderResponse(description=description)
@@ -121,9 +110,7 @@ class ClusterService:
     async def raise_feature_level(
         self, request: admin_pb2.RaiseFeatureLevelRequest
     ) -> admin_pb2.RaiseFeatureLevelResponse:
-        """Finishes an upgrade by enabling the new release's features in the whole cluster. It is refused while a node
-        is down or runs an older release.
-        """
+        """Finishes an upgrade. It is refused while a node is down or runs an older release."""
         description = await self._admin.raise_feature_level(dry_run=request.dry_run)
         return admin_pb2.RaiseFeatureLevelResponse(description=description)
 
@@ -135,9 +122,7 @@ class ClusterService:
         return admin_pb2.ChangeSettingResponse(description=changed.description, job=job_id_of(changed))
 
     async def locate_key(self, request: admin_pb2.LocateKeyRequest) -> admin_pb2.LocateKeyResponse:
-        """Returns the slot and the shard that a key belongs to. Raises: `InvalidRequest` if the key is empty;
-        `NamespaceNotFound`.
-        """
+        """Returns the slot and the shard of a key. Raises: `InvalidRequest` if it is empty; `NamespaceNotFound`."""
         if not request.key:
             raise InvalidRequest("the key is empty; keys have at least one byte", metadata={"field": "key"})
         slot, shard = self._admin.locate(request.key, request.namespace)

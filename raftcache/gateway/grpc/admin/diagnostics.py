@@ -18,17 +18,13 @@ _LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.W
 
 
 class DiagnosticsService:
-    """Implements the gRPC admin methods for troubleshooting: `ListEvents`, which returns what has recently happened in
-    the cluster, `GetLoad`, which returns its current rates, and `ExamineNode`, which describes one node's settings and
-    machine. It only converts protobuf messages to and from the calls of `DiagnosticsAdmin`.
-    """
+    """The gRPC handlers in front of `DiagnosticsAdmin`."""
 
     def __init__(self, admin: ClusterAdmin) -> None:
         self._admin = admin
 
     async def list_events(self, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
-        """Returns the newest entries of the nodes' event journals that match the request's filter, and the names of the
-        nodes that did not respond.
+        """Returns the newest events that match the filter, and the names of the nodes that did not respond.
 
         Raises: `InvalidRequest` for an unknown level, too high a limit or too many event names.
         """

@@ -24,24 +24,19 @@ RELEASE_CHARACTERS_MAX = 64
 
 
 class JobService:
-    """Implements the gRPC admin methods that submit, list and cancel jobs, which are long-running changes of the
-    cluster such as a replica move or a decommission. It only converts protobuf messages to and from the calls of
-    `JobAdmin`.
-    """
+    """The gRPC handlers in front of `JobAdmin`."""
 
     def __init__(self, admin: ClusterAdmin) -> None:
         self._admin = admin
 
     async def list_jobs(self, request: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:
-        """Returns the jobs (long-running changes of the cluster, such as a replica move) that are in progress or, with
-        `ended`, those that are over.
-        """
+        """Returns the jobs that are in progress or, with `ended`, those that are over."""
         jobs = await self._admin.jobs.list_jobs(ended=request.ended)
         return admin_pb2.ListJobsResponse(jobs=[job_message(job) for job in jobs])
 
     async def get_job(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
-        """Returns one job (a long-running change of the cluster) by its id or idempotency key, or an empty response if
-        there is none. With `steps`, it also says what each of the job's shards waits for.
+        """Returns a job by its id or idempotency key, or an empty response if there is none. With `steps`, it also says
+        what each of the job's shards waits for.
         """
         job = await self._admin.jobs.find(request.name) if request.name else None
         if job is None:
@@ -52,10 +47,7 @@ class JobService:
     async def split_shard(
         self, request: admin_pb2.SplitShardRequest, caller: AdminCaller
     ) -> admin_pb2.SplitShardResponse:
-        """Starts a background job that splits a shard into two, and returns the job's id and the slot of the split.
-
-        Raises: `InvalidRequest` if the request has both `at` and `by_load`.
-        """
+        """Starts a job that splits a shard. Raises: `InvalidRequest` if the request has both `at` and `by_load`."""
         at = Slot(request.at) if request.HasField("at") else None
         if at is not None and request.by_load:
             raise InvalidRequest("name a slot, or ask for a split by load, but not both", metadata={"field": "at"})
@@ -66,9 +58,8 @@ class JobService:
         return admin_pb2.SplitShardResponse(description=submitted.description, job=job_id_of(submitted), at=at)
 
     async def cancel_job(self, request: admin_pb2.CancelJobRequest, caller: AdminCaller) -> admin_pb2.CancelJobResponse:
-        """Cancels a job (a long-running change of the cluster, such as a decommission), and returns its record. It is
-        refused if the job has ended or is in its last step. Only an administrator cancels a restore, because that can
-        open a cluster that has no users yet.
+        """Cancels a job, unless it has ended or is in its last step. Only an administrator cancels a restore, because
+        that can open a cluster that has no users yet.
         """
         if not caller.has(Privilege.ADMIN):
             found = await self._admin.jobs.cancel(request.id, dry_run=True)
@@ -80,8 +71,7 @@ class JobService:
     async def record_rolling_restart(
         self, request: admin_pb2.RecordRollingRestartRequest, caller: AdminCaller
     ) -> admin_pb2.RecordRollingRestartResponse:
-        """Stores in the cluster how far a rolling restart or upgrade has got, as the command-line tool that drives it
-        reports. It returns the id of that record and the nodes that are done.
+        """Stores the progress of a rolling restart or upgrade, which the command line drives.
 
         Raises: `InvalidRequest` if the runner or the state is missing, or the name of the release is too long.
         """
@@ -103,18 +93,14 @@ class JobService:
     async def change_nodes(
         self, request: admin_pb2.ChangeNodesRequest, caller: AdminCaller
     ) -> admin_pb2.ChangeNodesResponse:
-        """Starts a background job that drains, undrains, labels or decommissions nodes, and returns its id and
-        description.
-        """
+        """Starts a job that drains, undrains, labels or decommissions nodes."""
         origin = caller.job_origin(reason=request.reason, key=request.key)
         submitted = await self._admin.jobs.submit(_spec_of(request), origin, dry_run=request.dry_run)
         return admin_pb2.ChangeNodesResponse(description=submitted.description, job=job_id_of(submitted))
 
 
 def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
-    """Converts a request to drain, undrain, decommission or label nodes into the description of the background job that
-    will do it. Raises: `InvalidRequest` for an unknown action.
-    """
+    """Returns the job that the request asks for. Raises: `InvalidRequest` for an unknown action."""
     nodes = tuple(NodeId(node) for node in sorted(set(request.nodes)))
     if request.action == admin_pb2.NODE_ACTION_DRAIN:
         return DrainSpec(nodes)
@@ -128,9 +114,7 @@ def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
 
 
 def job_id_of(submitted: SubmitResult) -> int:
-    """Returns the id of the background job that an admin request has started, or 0 if it started none, as in a dry
-    run.
-    """
+    """Returns the id of the submitted job, or 0 if there is none, as in a dry run."""
     return submitted.job.id if submitted.job is not None else 0
 
 

@@ -30,10 +30,7 @@ _NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}
 
 
 class NamespaceService:
-    """Implements the gRPC admin methods that create, change, drop and list namespaces, which are separate key spaces
-    with their own limits and eviction policy. It only converts protobuf messages to and from the calls of
-    `NamespaceAdmin`.
-    """
+    """The gRPC handlers in front of `NamespaceAdmin`."""
 
     def __init__(self, admin: ClusterAdmin, pinned_by_default: tuple[str, ...]) -> None:
         self._admin = admin
@@ -41,9 +38,7 @@ class NamespaceService:
         """The names of the namespaces that are created pinned if the request names no kind."""
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
-        """Creates a namespace (a separate key space) with the request's kind, limits, eviction policy and default TTL.
-        It is refused if the namespace exists with other settings.
-        """
+        """Creates a namespace. It is refused if the namespace exists with other settings."""
         slot = request.pinned_slot if request.HasField("pinned_slot") else None
         description = await self._admin.namespaces.create(
             request.name, _to_change(request.settings), slot, pinned_by_default=request.name in self._pinned_by_default
@@ -53,9 +48,8 @@ class NamespaceService:
     async def change_namespace(
         self, request: admin_pb2.ChangeNamespaceRequest, caller: AdminCaller
     ) -> admin_pb2.ChangeNamespaceResponse:
-        """Changes the limits, eviction policy or default TTL of a namespace (a separate key space). Settings that the
-        request leaves unset stay as they are. A change that could make keys vanish needs the right to administer the
-        namespace.
+        """Changes the settings that the request sets. A change that could make keys vanish needs the right to
+        administer the namespace.
         """
         description = await self._admin.namespaces.change(
             request.name, _to_change(request.settings), partial(caller.require_namespace_admin, request.name)
@@ -63,19 +57,17 @@ class NamespaceService:
         return admin_pb2.ChangeNamespaceResponse(description=description)
 
     async def drop_namespace(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
-        """Deletes a namespace (a separate key space) with all its keys."""
+        """Deletes a namespace with all its keys."""
         description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
     async def rename_namespace(self, request: admin_pb2.RenameNamespaceRequest) -> admin_pb2.RenameNamespaceResponse:
-        """Gives a namespace (a separate key space) a name that is not in use."""
+        """Gives a namespace a name that is not in use."""
         description = await self._admin.namespaces.rename(request.name, new_name=request.new_name)
         return admin_pb2.RenameNamespaceResponse(description=description)
 
     async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
-        """Gives the name and the settings of a namespace (a separate key space) to another one. The first keeps its
-        keys under a new name.
-        """
+        """Gives the name and the settings of a namespace to another one. The first keeps its keys under a new name."""
         versions = {request.name: request.if_version, request.replacement: request.if_replacement_version}
         description = await self._admin.namespaces.replace(
             request.name,
@@ -88,9 +80,8 @@ class NamespaceService:
     async def list_namespaces(
         self, request: admin_pb2.ListNamespacesRequest, caller: AdminCaller
     ) -> admin_pb2.ListNamespacesResponse:
-        """Returns the settings and usage statistics of all namespaces (separate key spaces), or of the one that the
-        request names. A caller without the privilege `monitor` sees only those in which it has a grant, and the
-        statistics only of those that it may read entirely.
+        """Returns the settings and statistics of all namespaces, or of the named one. A caller without the privilege
+        `monitor` sees only those in which it has a grant, and the statistics only of those that it may read entirely.
         """
         permissions = caller.permissions()
 
@@ -112,9 +103,7 @@ class NamespaceService:
 
 
 def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
-    """Converts protobuf namespace settings into a `NamespaceChange`. Raises: `InvalidRequest` for an unknown eviction
-    policy or kind.
-    """
+    """Converts protobuf settings. Raises: `InvalidRequest` for an unknown eviction policy or kind."""
     if settings.kind not in _PINNED:
         raise InvalidRequest(f"the kind {settings.kind} is not known to this release", metadata={"field": "kind"})
     if settings.eviction not in _EVICTIONS:

@@ -29,9 +29,7 @@ class RedisCommandService:
     async def run_redis_commands(
         self, request: admin_pb2.RunRedisCommandsRequest, caller: AdminCaller
     ) -> admin_pb2.RunRedisCommandsResponse:
-        """Runs Redis commands on the keys of a namespace with the caller's rights, and returns their
-        encoded replies.
-        """
+        """Runs Redis commands in a namespace with the caller's rights, and returns their encoded replies."""
         commands = request.commands
         if len(commands) > COMMANDS_MAX or sum(len(each.arguments) for each in commands) > ARGUMENTS_MAX:
             raise BatchTooLarge(

@@ -14,9 +14,7 @@ from raftcache.node.admin.auth.caller import AdminCaller
 
 
 class Audit(Enum):
-    """Which calls of an admin method the audit log records after they have passed the check of rights. Refused calls
-    are always recorded.
-    """
+    """Which permitted calls of an admin method the audit log records. Refused calls are always recorded."""
 
     NEVER = "never"
     ALWAYS = "always"
@@ -59,9 +57,7 @@ def _admin_of_both(caller: AdminCaller, request: Any) -> None:
 
 
 def _admin_of_all_three(caller: AdminCaller, request: Any) -> None:
-    """Checks that the caller may administer all three namespaces of a `ReplaceNamespace` request: `name`, `replacement`
-    and `old_name`.
-    """
+    """Admits a caller who may administer all three namespaces of a `ReplaceNamespace` request."""
     for name in (request.name, request.replacement, request.old_name):
         caller.require_namespace_admin(name)
 

@@ -61,11 +61,7 @@ _LARGE_METHODS = ("/BeginRestore", "/RestoreKeys", "/RunRedisCommands")
 
 
 class _AdminMethod:
-    """The async callable that serves one gRPC admin method: it checks the caller's right, parses the request, runs the
-    method's handler and serializes the response.
-
-    Calls beyond `CALLS_AT_ONCE_MAX` or `USER_CALLS_AT_ONCE_MAX` wait in the order of their arrival.
-    """
+    """Serves one admin method. Calls beyond the limits on concurrency wait in the order of their arrival."""
 
     def __init__(self, gateway: Gateway, method: MethodDescriptor, run: Callable[..., Awaitable[Message]]) -> None:
         self._gateway = gateway
@@ -80,9 +76,7 @@ class _AdminMethod:
         """The semaphore of each user who has a call running or waiting, by name."""
 
     async def __call__(self, call: GrpcCall) -> bytes | ErrorStatus:
-        """Serves one admin call, after checking that it is meant for this cluster, authorized and not too large.
-        Returns the serialized response, or the gRPC status of a `RaftCacheError`.
-        """
+        """Returns the serialized response, or the gRPC status of a `RaftCacheError`."""
         try:
             self._gateway.check_cluster(call.peer.cluster)
             caller = AdminCaller(self._gateway.authorizer, call.peer.login, self._action)
@@ -97,16 +91,15 @@ class _AdminMethod:
             return error_status_of(error)
 
     def _user_slot(self, caller: AdminCaller) -> AbstractAsyncContextManager[None]:
-        """Returns a context manager that waits until the caller's user has fewer than `USER_CALLS_AT_ONCE_MAX` calls of
-        this method. It never waits if the method needs a privilege, or while access control is off.
-        """
+        """Returns the semaphore of the caller's user, or a no-op if the method needs a privilege or no user is known."""
         if isinstance(self._rule.right, Privilege) or not (user := caller.verified_user):
             return nullcontext()
         return self._user_slots.setdefault(user, asyncio.Semaphore(USER_CALLS_AT_ONCE_MAX))
 
     async def _admit(self, caller: AdminCaller) -> None:
-        """Makes the checks that are possible before the request is parsed: the caller must be signed in and, if the
-        method requires a fixed privilege, have it. Raises: `PermissionDenied`; the errors of `Authorizer.permissions`.
+        """Checks what needs no parsed request: that the caller is signed in, and has the method's privilege, if any.
+
+        Raises: `PermissionDenied`; the errors of `Authorizer.permissions`.
         """
         await caller.sign_in()
         if isinstance(self._rule.right, Privilege):
@@ -115,11 +108,7 @@ class _AdminMethod:
             caller.permissions()
 
     async def _respond(self, caller: AdminCaller, message: bytes) -> bytes:
-        """Runs the method's handler on the serialized request `message`, and returns the serialized response.
-
-        It first waits until fewer than `CALLS_AT_ONCE_MAX` calls of the method are running and the event-loop iteration
-        has time left, so that admin calls do not stall the node.
-        """
+        """Runs the handler once the call limit and the time budget allow, so that admin calls do not stall the node."""
         await self._call_slots.acquire()
         try:
             # Yield once. Otherwise a call that never waits would pass its slot on within the same event-loop iteration.
@@ -141,9 +130,7 @@ class _AdminMethod:
 def admin_methods(
     admin: ClusterAdmin, gateway: Gateway, run_redis: RedisRunner | None = None
 ) -> dict[str, AwaitedMethod]:
-    """Returns the handler of every method in `admin.proto` and `auth.proto`, by its full gRPC path. Without
-    `run_redis`, `RunRedisCommands` is refused.
-    """
+    """Returns the handler of each admin method by its path. Without `run_redis`, `RunRedisCommands` is refused."""
     services = (
         ClusterService(admin, gateway),
         JobService(admin),
