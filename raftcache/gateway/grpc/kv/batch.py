@@ -57,11 +57,8 @@ class Batch:
         self.response = response
         """The protobuf response, which is filled as results arrive. It is complete when `remaining` is 0."""
         self.serialised: dict[int, bytes] = {}
-        """The results that are already serialised, by position in the batch. `response` has only placeholders for
-        them.
-        """
+        """The results that are already serialised, by position. `response` has only placeholders for them."""
         self.operation_count = operations
-        """The number of operations in the batch."""
         self.begun_ns = 0
         """The monotonic time at which a pipeline has read the batch."""
         self.remaining = 0
@@ -74,9 +71,8 @@ class Batch:
         """The size of the largest response that the caller accepts, in bytes."""
 
     def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
-        """Serialises the result of the batch's operation number `position`, and stores the bytes in `serialised`.
-
-        Doing this as each result arrives spreads the work for a large response over several event loop iterations.
+        """Serialises one result as it arrives, which spreads the work for a large response over several event-loop
+        iterations.
         """
         alone = type(self.response)()
         fill_result(alone.results.add(), operation, reply, hints)
@@ -85,16 +81,12 @@ class Batch:
             self.response.results[position].get.SetInParent()  # `encode_within_limit` tells reads from writes by it.
 
     def encode(self) -> bytes:
-        """Returns the serialised response of the completed batch. Results that exceed the caller's size limit are
-        replaced by errors.
-        """
+        """Returns the complete response, with errors in place of the results beyond the caller's size limit."""
         return encode_within_limit(self.response, self.serialised, self.response_bytes_max)
 
 
 class _StartedOperation:
-    """An operation of a batch that was accepted and has no result yet. It is the `token` of the operation's request, and
-    so links the node's reply to its place in the batch.
-    """
+    """An accepted operation without a result. As its request's `token`, it links the reply to the batch."""
 
     __slots__ = ("batch", "generation", "method", "operation", "position", "request_bytes", "result", "slot")
 
@@ -114,13 +106,9 @@ class _StartedOperation:
         self.slot: Slot = request.slot
         self.request_bytes: int = request.operation.request_bytes()
         self.method = method
-        """The name of the gRPC method for this kind of operation, such as Put. The audit log shows it if access is
-        denied.
-        """
+        """The gRPC method for this kind of operation, which the audit log shows if access is denied."""
         self.generation = generation
-        """The value of `Authorizer.generation` when the operation was authorized. If that has changed, the client's
-        permissions may have changed too.
-        """
+        """`Authorizer.generation` when the operation was authorized. If that has changed, the rights may have too."""
 
 
 class _QueuedBatch:
@@ -136,11 +124,8 @@ class _QueuedBatch:
 
 
 class BatchRunner:
-    """Executes the key-value operations of one `Batch` call, or of all batches of one `Pipeline` stream. Operations on
-    the same slot take effect in order.
-
-    It submits the operations to the node, receives their replies in `deliver`, and calls `on_complete` with the batches
-    that have all their results.
+    """Runs the operations of one `Batch` call or `Pipeline` stream, in order per slot, and passes the finished batches
+    to `on_complete`.
     """
 
     def __init__(self, gateway: Gateway, peer: Peer, on_complete: Callable[[list[Batch]], None]) -> None:
@@ -175,23 +160,17 @@ class BatchRunner:
             self._queued.append(_QueuedBatch(batch, operations, namespace, deadline_ns))
 
     def flush(self) -> None:
-        """Checks queued operations and submits them to the node. Batches whose operations were all refused are reported
-        as complete.
-        """
+        """Starts the queued operations. A batch whose operations are all refused is reported as complete."""
         self._advance([])
 
     def _resume(self) -> None:
-        """Continues to start the queued operations of the batches. It is the callback for a later event-loop iteration,
-        after an earlier one has run out of time or has refused operations that had waited.
-        """
+        """Continues in a later event-loop iteration, after the time budget ran out or operations were refused."""
         self._deferred = False
         refusals, self._refusals = self._refusals, []
         self.deliver(refusals)
 
     def _advance(self, complete: list[Batch]) -> None:
-        """Starts queued operations unless the client's password must be checked first, which happens if access control
-        is switched on meanwhile. It reports the batches in `complete` as finished.
-        """
+        """Like `_start_operations`, but first has the password checked if access control was switched on meanwhile."""
         authorizer, has_work = self._gateway.authorizer, bool(self._queued) or self._request_bytes > 0
         if has_work and not self._deferred and not authorizer.is_ready(self._peer.login):
             self._deferred = True
@@ -199,14 +178,11 @@ class BatchRunner:
         self._start_operations(complete)
 
     def _on_password_checked(self) -> None:
-        """Continues to start the queued operations, which have waited for the check of the client's password."""
         self._deferred = False
         self._start_operations([])
 
     def _start_operations(self, complete: list[Batch]) -> None:
-        """Starts queued operations while the time and memory budgets allow, submits those that are ready to the node,
-        and reports the batches in `complete` as finished.
-        """
+        """Starts queued operations while the time and memory budgets allow, and reports the batches in `complete`."""
         gateway = self._gateway
         share_bytes = gateway.limits.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
         while self._queued and self._request_bytes <= share_bytes and not self._deferred:
@@ -221,10 +197,7 @@ class BatchRunner:
             self._on_complete(complete)
 
     def _submit_ready(self) -> None:
-        """Submits to the node those operations of the batches that need not wait for an earlier one on the same hash
-        slot. An operation for which the client's permission was revoked meanwhile fails instead, in a later event-loop
-        iteration.
-        """
+        """Submits the operations that the sequencer releases. Those that have lost their permission fail later."""
         gateway = self._gateway
         ready = [request for request in self._sequencer.take_ready() if self._authorize_again(request)]
         if self._refusals and not self._deferred:
@@ -234,9 +207,7 @@ class BatchRunner:
             gateway.node.submit(ready, self)
 
     def _authorize_again(self, request: Request) -> bool:
-        """Returns whether the client still has permission for the operation in `request`, which was authorized when its
-        batch was parsed. If not, it saves the error, which later becomes that operation's result.
-        """
+        """Returns whether the client may still run `request`. If not, it adds the error to `_refusals`."""
         started: _StartedOperation = request.token
         if started.generation != self._gateway.authorizer.generation:
             try:
@@ -247,11 +218,7 @@ class BatchRunner:
         return True
 
     def _start_next_operation(self, queued: _QueuedBatch, complete: list[Batch]) -> None:
-        """Parses and checks the next operation of a batch, and queues its request for the node.
-
-        If the operation is refused, the error becomes its result. The batch is appended to `complete` if that was its
-        last missing result.
-        """
+        """Parses and checks a batch's next operation, and passes it to the sequencer or stores its error."""
         gateway, batch, item = self._gateway, queued.batch, queued.operations.popleft()
         unfinished, bytes_max = gateway.in_flight, gateway.limits.in_flight_bytes_max
         if not queued.operations:
@@ -278,9 +245,7 @@ class BatchRunner:
         self._sequencer.admit(request)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Stores the node's replies as the results of their operations, starts further operations, and reports the
-        batches that are now complete.
-        """
+        """Stores the node's replies as results, starts further operations, and reports the complete batches."""
         if self._stopped:
             return
         complete: list[Batch] = []
@@ -328,9 +293,7 @@ class BatchRunner:
         self._gateway.count_batch_error(status_code(error).name)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
-        """Counts one more result of `batch`. If it was the last, it releases the batch's memory accounting and appends
-        the batch to `complete`.
-        """
+        """Counts one more result of `batch`. The last one releases its bytes in flight, and adds it to `complete`."""
         batch.remaining -= 1
         if not batch.remaining:
             self._gateway.in_flight.bytes -= batch.value_bytes
@@ -338,9 +301,7 @@ class BatchRunner:
             complete.append(batch)
 
     def stop(self) -> None:
-        """Abandons all batches because the caller is gone. Operations that were not submitted are dropped, and later
-        replies are ignored.
-        """
+        """Abandons all batches because the caller is gone. It drops unsubmitted operations, and ignores later replies."""
         self._stopped = True
         self._gateway.in_flight.bytes -= self.unfinished_bytes
         self._gateway.in_flight.request_bytes -= self._request_bytes + sum(

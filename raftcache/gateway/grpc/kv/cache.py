@@ -42,24 +42,19 @@ TOKEN_BYTES: Final = 16
 
 
 class CacheService:
-    """Serves the streaming gRPC method `Cache`, by which clients keep copies of keys in their own memory."""
+    """Opens a `CacheStream` for each call of `Cache`."""
 
     def __init__(self, gateway: Gateway, hub: Callable[[], ClientCacheHub]) -> None:
-        """Creates the service. `hub` returns the node's registry of caching clients, and raises `Unavailable` while the
-        node belongs to no cluster.
-        """
+        """`hub` raises `Unavailable` while the node belongs to no cluster."""
         self._gateway = gateway
         self._hub = hub
 
     def open(self, call: GrpcCall, sink: StreamSink) -> CacheStream:
-        """Returns the handler for the new stream of a caching client, which sends its responses through `sink`."""
         return CacheStream(self._gateway, self._hub, call, sink)
 
 
 class CacheStream:
-    """Serves one gRPC `Cache` stream: it checks the requests of a caching client and passes them to the shards' leaders
-    on this node, and sends their messages back. It implements `StreamHandler`.
-    """
+    """The `StreamHandler` of one `Cache` stream. It relays between a caching client and the leaders on this node."""
 
     def __init__(self, gateway: Gateway, hub: Callable[[], ClientCacheHub], call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -78,11 +73,10 @@ class CacheStream:
 
     @property
     def reading(self) -> bool:
-        """Whether the stream accepts more requests, which it does unless too many responses are unsent."""
         return not self._is_full
 
     def receive(self, messages: list[bytes]) -> None:
-        """Handles the client's serialised `CacheRequest` messages. An invalid or unauthorized one ends the stream."""
+        """An invalid or unauthorized request ends the stream."""
         try:
             for data in messages:
                 if self._is_finished:
@@ -175,11 +169,9 @@ class CacheStream:
             self._sink.resume()
 
     def half_close(self) -> None:
-        """Ends the stream, because the client sends no more requests."""
         self._finish(None)
 
     def drain(self) -> None:
-        """Ends the stream, because the server is stopping."""
         self._finish(stopping_error())
 
     def cancel(self) -> None:
@@ -197,9 +189,7 @@ class CacheStream:
 
 
 def _decode_update(request: cache_pb2.CacheRequest) -> DelegationUpdate:
-    """Converts a caching client's request from protobuf. Raises: `InvalidRequest` if it exceeds a limit, or names no
-    delegation.
-    """
+    """Converts a request from protobuf. Raises: `InvalidRequest` if it exceeds a limit, or names no delegation."""
     if not request.delegation:
         raise InvalidRequest("each request after the first needs a delegation", metadata={"field": "delegation"})
     dropped, read, fetch = list(request.dropped), list(request.read), list(request.fetch)

@@ -105,30 +105,23 @@ class Converter:
         self.request = getattr(messages, f"{name}Request")
         self.response = getattr(messages, f"{name}Response")
         self.field = _BATCH_FIELDS.get(f"{name}Request", "")
-        """The operation's field name in the protobuf messages `Operation` and `OperationResult`, or empty if it is not
-        allowed in a batch.
-        """
+        """Its field in the messages `Operation` and `OperationResult`, or empty if it is not allowed in a batch."""
         self.has_namespace = "namespace" in self.request.DESCRIPTOR.fields_by_name
         self.decode = decode
         """The function that builds the operation from its protobuf request. It may raise `InvalidRequest`."""
         self.fill = fill
-        """The function `fill(response, operation, result)`, which writes the operation's result into its protobuf
-        response.
-        """
+        """`fill(response, operation, result)` writes the result into the protobuf response."""
 
 
 # --- Requests -------------------------------------------------------------------------------------------------------
 
 
 def _get(message: kv_pb2.GetRequest) -> Get:
-    """Converts a protobuf `GetRequest` to the state machine's `Get` operation."""
     return Get(message.key, max_age_ms=message.max_age_ms)
 
 
 def _ttl(message: Any) -> tuple[int, TtlKind]:
-    """Returns the milliseconds and the type of TTL (such as fixed, sliding or absolute) that the `expiry` field of a
-    protobuf write request asks for. Raises: `InvalidRequest` for a TTL of 0.
-    """
+    """Returns the milliseconds and the kind of a write's `expiry`. Raises: `InvalidRequest` for a TTL of 0."""
     name = message.WhichOneof("expiry")
     given = False if name is None else getattr(message, name)
     if isinstance(given, bool):
@@ -139,9 +132,7 @@ def _ttl(message: Any) -> tuple[int, TtlKind]:
 
 
 def _put(message: kv_pb2.PutRequest) -> Put:
-    """Converts a protobuf `PutRequest` to the state machine's `Put` operation. Its fencing token, if it has one,
-    becomes the first condition.
-    """
+    """Decodes a put. Its fencing token, if it has one, becomes the first condition."""
     key, (ttl_ms, ttl_kind) = message.key, _ttl(message)
     return Put(
         key,
@@ -155,26 +146,20 @@ def _put(message: kv_pb2.PutRequest) -> Put:
 
 
 def _delete(message: kv_pb2.DeleteRequest) -> Delete:
-    """Converts a protobuf `DeleteRequest` to the state machine's `Delete` operation. Its fencing token, if it has one,
-    becomes the first condition.
-    """
+    """Decodes a delete. Its fencing token, if it has one, becomes the first condition."""
     key = message.key
     return Delete(key, _guard(message, key) + _conditions(message.conditions, key), message.return_previous)
 
 
 def _compare_and_swap(message: kv_pb2.CompareAndSwapRequest) -> CompareAndSwap:
-    """Converts a protobuf `CompareAndSwapRequest` to the state machine's operation. An unset `expected` becomes None,
-    which expects the key to be absent.
-    """
+    """Decodes a compare-and-swap. If `expected` is unset, the key must be absent."""
     expected = message.expected if message.HasField("expected") else None
     ttl_ms, ttl_kind = _ttl(message)
     return CompareAndSwap(message.key, expected, message.value, ttl_ms, message.lease, ttl_kind=ttl_kind)
 
 
 def _increment(message: kv_pb2.IncrementRequest) -> Increment:
-    """Converts a protobuf `IncrementRequest` to the state machine's `Increment` operation. The delta defaults to 1, and
-    the bounds to those of a signed 64-bit integer.
-    """
+    """Decodes an increment. The delta defaults to 1, and the bounds to those of a signed 64-bit integer."""
     delta = message.delta if message.HasField("delta") else 1
     minimum = message.minimum if message.HasField("minimum") else INTEGER_MIN
     maximum = message.maximum if message.HasField("maximum") else INTEGER_MAX
@@ -183,15 +168,11 @@ def _increment(message: kv_pb2.IncrementRequest) -> Increment:
 
 
 def _append(message: kv_pb2.AppendRequest) -> Append:
-    """Converts a protobuf `AppendRequest` to the state machine's operation that appends bytes to a key's value."""
     ttl_ms, ttl_kind = _ttl(message)
     return Append(message.key, message.value, ttl_ms, ttl_kind)
 
 
 def _touch(message: kv_pb2.TouchRequest) -> Touch:
-    """Converts a protobuf `TouchRequest` to the state machine's `Touch` operation, which changes a key's TTL and keeps
-    its value.
-    """
     ttl_ms, ttl_kind = _ttl(message)
     return Touch(message.key, ttl_ms, ttl_kind, message.return_previous)
 
@@ -209,10 +190,7 @@ def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
 
 
 def _guard(message: Any, key: bytes) -> tuple[Condition, ...]:
-    """Turns a write request's `guard` field (a lock's name and fencing token) into a condition on `key`, so that the
-    write is refused if the token is out of date. Returns a tuple of that one condition, or an empty tuple without a
-    guard.
-    """
+    """Returns the condition on `key` that the request's fencing token is current, or nothing if it has no token."""
     if not message.HasField("guard"):
         return ()
     return (Condition(key, ConditionKind.GUARD, number=message.guard.token, value=message.guard.lock),)
@@ -247,9 +225,6 @@ def _transaction_operation(message: kv_pb2.Operation, branch: str) -> KeyOperati
 
 
 def _conditions(messages: Sequence[types_pb2.Condition], own_key: bytes) -> tuple[Condition, ...]:
-    """Decodes the protobuf conditions of a conditional write or a transaction. Those that name no key apply to
-    `own_key`. Raises: `InvalidRequest`.
-    """
     return tuple([_condition(message, own_key) for message in messages]) if messages else ()
 
 
@@ -307,9 +282,7 @@ def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
 
 
 def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operation, result: Result) -> None:
-    """Copies the key that a read has found into the protobuf response. The response's `entry` stays unset if the key is
-    absent.
-    """
+    """Leaves `entry` unset if the key is absent."""
     assert isinstance(result, GetResult), f"a Get has the result {result}"
     if result.entry is not None:
         fill_entry(message.entry, result.entry)
@@ -318,9 +291,6 @@ def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operat
 def _fill_write(
     message: kv_pb2.PutResponse | kv_pb2.DeleteResponse | kv_pb2.CompareAndSwapResponse, _: Operation, result: Result
 ) -> None:
-    """Copies the result of a put, delete or compare-and-swap into its protobuf response: whether its conditions held,
-    the key's current or previous entry if the result has one, and whether a delete removed a key.
-    """
     assert isinstance(result, WriteResult), f"a write has the result {result}"
     message.succeeded = result.succeeded
     if result.current is not None:
@@ -334,9 +304,7 @@ def _fill_write(
 
 
 def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Result) -> None:
-    """Copies the result of an increment into its protobuf response: the new number or, if that would have left the
-    request's minimum or maximum, `out_of_bounds` and the key's current entry.
-    """
+    """Writes the new number or, if that would have been out of bounds, the key's current entry."""
     if isinstance(result, IncrementResult):
         message.value = result.value
         return
@@ -347,15 +315,11 @@ def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Res
 
 
 def _fill_append(message: kv_pb2.AppendResponse, _: Append, result: Result) -> None:
-    """Writes the length of the value after an append into the protobuf response."""
     assert isinstance(result, AppendResult), f"an Append has the result {result}"
     message.length = result.length
 
 
 def _fill_touch(message: kv_pb2.TouchResponse, _: Touch, result: Result) -> None:
-    """Copies the result of changing a key's TTL into its protobuf response: whether the key was found, and its previous
-    entry if that was requested.
-    """
     assert isinstance(result, WriteResult), f"a Touch has the result {result}"
     message.found = result.succeeded
     if result.previous is not None:
@@ -363,9 +327,7 @@ def _fill_touch(message: kv_pb2.TouchResponse, _: Touch, result: Result) -> None
 
 
 def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transaction, result: Result) -> None:
-    """Writes into the protobuf response whether the transaction's conditions held, and the result of each operation of
-    the branch that ran.
-    """
+    """Writes whether the conditions held, and the results of the branch that ran."""
     assert isinstance(result, TransactionResult), f"a Transaction has the result {result}"
     message.succeeded = result.succeeded
     branch = operation.then if result.succeeded else operation.otherwise
@@ -382,9 +344,6 @@ def add_result(message: kv_pb2.TransactionResponse, operation: Operation, result
 
 
 def _fill_open_session(message: kv_pb2.OpenSessionResponse, _: OpenSession, result: Result) -> None:
-    """Writes the id of a newly opened session, under which the shard deduplicates a client's retried writes, into the
-    protobuf response.
-    """
     assert isinstance(result, SessionResult), f"an OpenSession has the result {result}"
     message.session = result.session
 
@@ -410,9 +369,7 @@ CONVERTERS: Final[tuple[Converter, ...]] = (
     Converter(OpenSession, lambda _: OpenSession(), _fill_open_session),
     Converter(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
 )
-"""The protobuf converter of every operation that a client can send. Scans are not listed, because `scan` merges their
-pages from all shards.
-"""
+"""The converter of every operation that a client can send, except for scans, which `scan` merges from all shards."""
 
 _BY_TYPE: Final = {converter.operation: converter for converter in CONVERTERS}
 _BY_FIELD: Final = {converter.field: converter for converter in CONVERTERS if converter.field}
@@ -431,10 +388,7 @@ def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
 
 
 def decode(gateway: Gateway, peer: Peer, converter: Converter, message: Any, namespace: str = "") -> Decoded:
-    """Converts a protobuf request of `peer` to `(operation, stamp, read consistency)`. The stamp is the session id and sequence
-    number that make a write safe to retry, or None.
-
-    `namespace` is the enclosing batch's, which applies if the request names none.
+    """Decodes a request of `peer`. `namespace` is the enclosing batch's, which applies if the request names none.
 
     Raises: `InvalidRequest`; `NamespaceNotFound`; `PermissionDenied` if the client has no right in the namespace.
     """
@@ -467,9 +421,7 @@ def set_namespace(operation: Any, namespace: int) -> None:
 
 
 def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, hints: LeaderHints) -> None:
-    """Fills a response's header with the shard, log index and revision of the reply, the age of a stale read, and the
-    leader's address if that is another node.
-    """
+    """Fills a response's header. It names the shard's leader only if that is another node."""
     header.shard = reply.shard
     header.index = reply.index
     header.revision = revision

@@ -18,24 +18,18 @@ from raftcache.v1 import lease_pb2
 
 
 def _fill_grant(message: lease_pb2.GrantLeaseResponse, _: Operation, result: LeaseResult) -> None:
-    """Writes the id of a newly granted lease into the protobuf response."""
     message.lease = result.lease
 
 
 def _fill_keep_alive(message: lease_pb2.KeepAliveResponse, _: Operation, result: LeaseResult) -> None:
-    """Writes the TTL of a renewed lease, in milliseconds, into the protobuf response."""
     message.ttl_ms = result.granted_ms
 
 
 def _fill_revoke(message: lease_pb2.RevokeLeaseResponse, _: Operation, result: RevokeLeaseResult) -> None:
-    """Writes into the protobuf response whether the lease to be revoked still existed."""
     message.found = result.found
 
 
 def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: LeaseResult) -> None:
-    """Writes a lease's remaining and granted TTL, in milliseconds, and the keys attached to it into the protobuf
-    response.
-    """
     message.ttl_ms, message.granted_ttl_ms = result.left_ms, result.granted_ms
     message.keys.extend(result.keys)
 
@@ -43,9 +37,7 @@ def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: Lease
 def _fill_lock(
     message: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse, _: Operation, result: LockResult
 ) -> None:
-    """Writes the caller's lease and the lock's holder into the response, and the fencing token if the caller is the
-    holder.
-    """
+    """Writes the caller's lease and the lock's holder, and the fencing token if the caller is the holder."""
     message.lease = result.claim
     if result.holder:
         holder = message.holder
@@ -71,6 +63,4 @@ LEASE_CONVERSIONS: Final[list[tuple[type[Operation], Callable[[Any], Operation],
         _fill_lock,
     ),
 ]
-"""For each lease or lock operation: its class, the function that decodes its request, and the function that fills its
-response. They become part of `convert.CONVERTERS`.
-"""
+"""The arguments of `convert.Converter` for each lease or lock operation."""

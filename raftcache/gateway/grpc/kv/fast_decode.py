@@ -24,9 +24,7 @@ _NAMESPACE: Final = b"\x9a\x02"
 
 
 class PutColumns(NamedTuple):
-    """The puts of one batch as parallel lists, one per field. That avoids thousands of small objects for the garbage
-    collector to track.
-    """
+    """The puts of one batch as parallel lists, which spares the garbage collector thousands of small objects."""
 
     keys: list[bytes]
     values: list[bytes]
@@ -40,9 +38,7 @@ class PutColumns(NamedTuple):
     """The TTL in milliseconds that all puts share, or 0 for none."""
 
     def stamp(self, position: int, user: UserId) -> SessionStamp | None:
-        """Returns the session id and sequence number by which a shard deduplicates retries of the put at `position`, or
-        None if the batch's puts have none. `user` has sent the batch.
-        """
+        """Returns the session stamp of the put at `position`, or None if the puts have none."""
         if not self.sessions:
             return None
         return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position], user)
@@ -62,9 +58,7 @@ def split_namespace(data: bytes) -> tuple[bytes, str]:
 
 
 def fast_decode_get(data: bytes) -> bytes | None:
-    """Extracts the key from a serialised `GetRequest` without the slower protobuf library. Returns None if the request
-    has any other field; the caller then uses the library.
-    """
+    """Returns the key of a `GetRequest` that has no other field."""
     try:
         if data[0] == _KEY:
             size, at = _varint(data, 1)
@@ -76,11 +70,7 @@ def fast_decode_get(data: bytes) -> bytes | None:
 
 
 def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
-    """Decodes a serialised `PutRequest` without the slower protobuf library, and returns `(key, value, ttl_ms, stamp)`.
-    The stamp is the session id and sequence number for deduplication, or None.
-
-    Returns None if the request has any other field; the caller then uses the library.
-    """
+    """Returns `(key, value, ttl_ms, stamp)` of a simple `PutRequest`."""
     try:
         key_at, key_end, value_at, value_end = _put(data, 0, len(data))
         if key_at < 0:
@@ -98,11 +88,7 @@ def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None
 
 
 def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | None:
-    """Decodes a serialized `BatchRequest` of simple puts (key, value, at most a session's sequence number, and one TTL
-    for all) without the slower protobuf library.
-
-    Returns None if the request holds anything else, or more than `puts_max` puts. The caller then uses the general
-    parser.
+    """Decodes a `BatchRequest` of at most `puts_max` simple puts with the same TTL, of which all or none are stamped.
 
     Most batches hold puts of one size. The framing bytes around key and value then repeat, and are compared instead of
     decoded.
@@ -188,8 +174,7 @@ def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
 
 
 def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
-    """Decodes `data[at:end]` as the protobuf field `stamp`, by which a shard deduplicates retries of a write. Returns
-    `(session id, sequence number, lowest unacknowledged sequence number)`, or zeros for anything else.
+    """Returns `(session, sequence, first_unacked)` if `data[at:end]` is the field `stamp`, and otherwise zeros.
 
     Raises: `IndexError` if the data is truncated.
     """
@@ -207,9 +192,7 @@ def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """Decodes the protobuf varint at offset `at`, and returns it with the offset after it. Raises: `IndexError` if it
-    is truncated or exceeds 64 bits.
-    """
+    """Returns the varint at `at` and the offset after it. Raises: `IndexError` if it is truncated or over 64 bits."""
     number = data[at]
     if number < 0x80:
         return number, at + 1

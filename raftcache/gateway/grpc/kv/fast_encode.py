@@ -20,9 +20,7 @@ _VARINT_CONTINUED: Final = tuple(bytes([number | 0x80]) for number in range(0x80
 
 
 def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> bytes | None:
-    """Returns the serialised response to a Get, or to a Put that returns no entry, without using the protobuf library.
-    Returns None for any other reply.
-    """
+    """Returns the response to a Get or to a Put that returns no entry, or None for any other reply."""
     result = reply.result
     if type(result) is GetResult and type(operation) is Get:
         header = _cached_header(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
@@ -34,9 +32,8 @@ def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints)
 
 
 def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) -> list[bytes]:
-    """Returns one serialised `BatchResponse` result for each of the successful puts that `reply` answers together. The
-    results differ only in their revision (the shard's count of writes), taken from `revisions`. `hint` names the leader
-    if that is another node.
+    """Returns a serialised `BatchResponse` result for each of the successful puts that `reply` answers together. The
+    results differ only in their revision.
     """
     before = _number_field(b"\x08", reply.shard) + _number_field(b"\x10", reply.index) + b"\x18"
     behind = _number_field(b"\x20", reply.age_ms) + _hint(hint)
@@ -75,9 +72,7 @@ def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint:
 
 
 def _hint(hint: LeaderHint | None) -> bytes:
-    """Returns the serialised response header fields `leader_address` and `epoch`, which tell a client where the shard's
-    leader is, or empty bytes if `hint` is None.
-    """
+    """Returns the serialised header fields `leader_address` and `epoch`, or nothing if `hint` is None."""
     if hint is None:
         return b""
     address, epoch = hint

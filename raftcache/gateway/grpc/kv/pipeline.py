@@ -28,12 +28,7 @@ from raftcache.v1 import kv_pb2
 
 
 class PipelineStream:
-    """Serves one `Pipeline` call, a bidirectional gRPC stream on which a client sends batches of operations without
-    waiting for their responses.
-
-    It runs the batches concurrently, sends one response for each, and stops reading while too many are unfinished. It
-    implements `StreamHandler`.
-    """
+    """The `StreamHandler` of one `Pipeline` call. It runs the batches concurrently, and sends one response for each."""
 
     def __init__(self, gateway: Gateway, call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -65,27 +60,21 @@ class PipelineStream:
             self._close(error)
 
     def _check_sign_in(self) -> None:
-        """Closes the stream if its client is no longer signed in, or this node's copy of the users and roles is missing
-        or may be out of date.
-        """
+        """Closes the stream if its client is no longer signed in, or this node's auth table is missing or may be stale."""
         try:
             self._gateway.authorizer.permissions(self._call.peer.login, self._call.method)
         except RaftCacheError as error:
             self._close(error)
 
     def _close(self, error: RaftCacheError) -> None:
-        """Stops reading, and ends the stream with `error` once its running batches have their responses. It does nothing
-        if the stream is closing already.
-        """
+        """Stops reading, and ends the stream with `error` once its running batches have their responses."""
         if not self._closing:
             self._final_error, self._closing = error, True
             self._maybe_finish()
 
     @property
     def reading(self) -> bool:
-        """Whether the stream accepts more batches from the client. It does while it is open and its unfinished batches,
-        operations and bytes are below their limits.
-        """
+        """Whether the stream is open and its window has room."""
         settings = self._gateway.settings
         return (
             not self._closing
@@ -96,7 +85,6 @@ class PipelineStream:
         )
 
     def receive(self, messages: list[bytes]) -> None:
-        """Starts the batches in the client's serialised `PipelineRequest` messages."""
         if self._finished or self._closing:
             # Messages after the end get no response. The stream's status tells the client that such batches had no
             # effect.
@@ -118,14 +106,12 @@ class PipelineStream:
             self._maybe_finish()
 
     def half_close(self) -> None:
-        """Records that the client has sent its last batch. The stream ends once all batches have their responses."""
+        """The stream ends once all batches have their responses."""
         self._closing = True
         self._maybe_finish()
 
     def sent(self, count: int) -> None:
-        """Stops counting `count` responses, which the transport has taken, against the stream's limits on unfinished
-        work, and resumes reading the client's batches if possible.
-        """
+        """Takes `count` responses out of the window, and resumes reading if it has room."""
         self._batches -= count
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
@@ -135,15 +121,11 @@ class PipelineStream:
         self._maybe_resume()
 
     def drain(self) -> None:
-        """Stops reading because the server is stopping. Running batches get their responses, and then the stream ends
-        as UNAVAILABLE.
-        """
         self._close(
             Unavailable("this node is stopping; the batches without a response were not read, and had no effect")
         )
 
     def cancel(self) -> None:
-        """Abandons the stream and its running batches, because the client is gone or the stream has ended."""
         self._subscription.close()
         if not self._finished:
             self._finished = True
@@ -151,9 +133,7 @@ class PipelineStream:
             self._runner.stop()
 
     def _start_batch(self, data: bytes, now_ns: int, done: list[Batch]) -> None:
-        """Parses one `PipelineRequest` and queues its operations. A batch that is empty or refused as a whole is
-        appended to `done` instead.
-        """
+        """Queues the operations of one `PipelineRequest`. A batch that is empty or refused as a whole goes to `done`."""
         operations_max = self._gateway.limits.batch_operations_max
         request, operations = parse_batch(kv_pb2.PipelineRequest.FromString, data, operations_max)
         response = kv_pb2.PipelineResponse(request_id=request.request_id)
@@ -173,9 +153,7 @@ class PipelineStream:
             done.append(batch)
 
     def _deadline_of(self, timeout_ms: int, now_ns: int) -> int:
-        """Returns the deadline of a batch: the earlier of its own timeout and the stream's deadline, within the
-        gateway's limits. Raises: `DeadlineExpired`.
-        """
+        """Returns the earlier of the batch's and the stream's deadline, capped. Raises: `DeadlineExpired`."""
         own_ns = now_ns + timeout_ms * NS_PER_MS if timeout_ms else NO_DEADLINE
         return self._gateway.effective_deadline(min(own_ns, self._deadline_ns), now_ns)
 
@@ -190,9 +168,7 @@ class PipelineStream:
                 metrics.rpc("Pipeline", code, now_ns - batch.begun_ns)
 
     def _on_complete(self, batches: list[Batch]) -> None:
-        """Sends the responses of finished batches to the client, and stops counting their operations and request bytes
-        against the stream's limits.
-        """
+        """Sends the responses of finished batches, and takes their operations and request bytes out of the window."""
         if self._finished:
             return
         self._record_metrics(batches)
@@ -212,9 +188,7 @@ class PipelineStream:
         self._maybe_resume()
 
     def _maybe_resume(self) -> None:
-        """Tells the gRPC server to read the client's batches again, if the stream had paused for too much unfinished
-        work and is now below its limits.
-        """
+        """Has the server read the stream again if the window was full and now has room."""
         reading = self.reading
         if reading and not self._was_reading and not self._finished:
             self._sink.resume()

@@ -48,11 +48,7 @@ from raftcache.v1 import kv_pb2
 
 
 def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatch | None:
-    """Tries the fast path for a gRPC `Batch` call, which sends one request per shard instead of one per operation.
-
-    Returns a `PutBatch` if the call holds only valid and authorized puts without conditions or other options. Otherwise
-    it returns None, and the caller must use the general path.
-    """
+    """Returns a `PutBatch` if the call holds only simple, authorized puts, or None if it needs the general path."""
     message, name = split_namespace(call.message)
     puts = fast_decode_put_batch(message, gateway.limits.batch_operations_max)
     if puts is None:
@@ -90,10 +86,8 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
-    """Returns whether the puts at `positions`, each of which has a session's sequence number for deduplication, can go
-    to `shard` as one request under the first one's number. They can if no other node is known to lead the shard, and
-    their numbers are consecutive in one session of that shard. A session of a shard that was split does not qualify,
-    because only that shard knows which of its writes took effect.
+    """Returns whether the stamped puts at `positions` can go to `shard` as one request, under the first one's stamp. A
+    session of a split's parent does not qualify, because only the parent knows which of its writes took effect.
     """
     sessions, sequences, first_unacked = puts.sessions, puts.sequences, puts.first_unacked
     if len(positions) < len(sessions):
@@ -111,9 +105,7 @@ def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positio
 
 
 class PutBatch:
-    """A gRPC `Batch` call in progress that holds only unconditional puts, and is therefore sent as one request per
-    shard. The caller submits `requests()` to the node, and passes each reply to `on_reply`.
-    """
+    """A batch of simple puts in progress. The caller submits `requests()`, and passes each reply to `on_reply`."""
 
     def __init__(
         self,
@@ -177,9 +169,7 @@ class PutBatch:
         )
 
     def on_reply(self, positions: Sequence[int], reply: Reply) -> list[Request]:
-        """Stores the results of the puts at `positions` from the node's reply. Returns new requests for the puts that
-        must be retried one by one.
-        """
+        """Handles the reply to the puts at `positions`. Returns the requests of those that must be retried singly."""
         if isinstance(positions, tuple):
             sequencer = self._sequencer
             assert sequencer is not None, f"the put at {positions} was retried without a sequencer"
@@ -194,9 +184,7 @@ class PutBatch:
         return self._store_results(positions, reply)
 
     def _store_results(self, positions: Sequence[int], reply: Reply) -> list[Request]:
-        """Stores the results that `reply` has for the puts at `positions`. Returns new requests for those puts that the
-        shard has refused, and that may succeed alone.
-        """
+        """Stores the results of the puts at `positions`. Returns requests for refused puts that may succeed alone."""
         result, failure = reply.result, failure_of(reply)
         again: list[Request] = []
         if failure is not None and not self._maybe_applied.isdisjoint(positions):
@@ -221,9 +209,7 @@ class PutBatch:
         return again
 
     def _on_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
-        """Handles the puts that a shard did not apply. If `failure` is final, it becomes their result. Otherwise a
-        request is returned to retry each of them.
-        """
+        """Makes a final `failure` the result of the refused puts. Otherwise it returns requests that retry them."""
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
         error = error_from_reason(failure.reason, failure.message, definite=True)
@@ -235,18 +221,14 @@ class PutBatch:
         return []
 
     def _single_requests(self, positions: Sequence[int]) -> list[Request]:
-        """Begins to retry each put at `positions` as a request of its own, and returns those that may be submitted
-        now. Puts on the same slot keep their order.
-        """
+        """Queues a retry of each put at `positions`, in order per slot, and returns those that may be submitted now."""
         sequencer = self._sequencer = self._sequencer or SlotSequencer(self._gateway.routes.slot_owners)
         for position in positions:
             sequencer.admit(self._single_request(position))
         return sequencer.take_ready()
 
     def _single_request(self, position: int) -> Request:
-        """Returns a request for the batch's put at `position` alone, to retry it after the combined request of its
-        shard gave it no result.
-        """
+        """Returns the request that retries the put at `position` alone."""
         puts = self._puts
         key = puts.keys[position]
         return Request(
@@ -265,9 +247,7 @@ class PutBatch:
 
 
 class PutBatchToken:
-    """The tag of a request that tells, when its reply arrives, which `PutBatch` and which positions in it the reply
-    belongs to. `positions` is a tuple only for a single put that is being retried.
-    """
+    """Links a request's reply to its puts. `positions` is a tuple only for a single put that is being retried."""
 
     def __init__(self, batch: PutBatch, positions: Sequence[int]) -> None:
         self.batch = batch
@@ -283,9 +263,8 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
 
 
 def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
-    """Returns whether puts that were sent as one request, and failed together with `failure`, must be retried one by
-    one to learn their results. `stamped` says that they have a session's sequence numbers, so that no retry applies
-    twice, and that only their client can take them to another shard.
+    """Returns whether puts that have failed together must be retried one by one to learn their results. If they are
+    `stamped`, no retry applies twice, and only their client can take them to another shard.
     """
     if stamped:
         return isinstance(failure, (NotLeader, RecallPending, PutResultsDiffer))

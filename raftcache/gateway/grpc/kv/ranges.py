@@ -56,13 +56,7 @@ each replica verifies a record before it removes it.
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
-    """Runs one call of `DeleteRange`, which a client repeats until a key range is deleted from all shards.
-
-    The first call records each shard's revision, so that keys created later are spared. Each later call deletes the
-    next keys of one shard.
-
-    Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`.
-    """
+    """Runs one call of a range delete. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`."""
     request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.limits
     if not request.lo and not request.hi:
         raise InvalidRequest(
@@ -153,9 +147,7 @@ class RetryAfterSplit:
 
 
 def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_key: bytes, *, namespace: int) -> bytes:
-    """Returns the serialised response to one step of a range delete, which has removed `deleted` keys. If `shards` are
-    left, its continuation token lists their slots and revisions, and `start_key`, the key at which the first of them continues.
-    """
+    """Returns the response to one step of a range delete. It has a token if `shards` are left."""
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
         response.next_token = DELETE_RANGE_TOKEN.encode(DeleteRangeToken(namespace, shards, start_key))

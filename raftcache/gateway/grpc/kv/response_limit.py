@@ -28,9 +28,7 @@ _NO_LIMIT: Final = 1 << 62
 
 
 def response_bytes_max(peer: Peer) -> int:
-    """Returns the size of the largest response that the caller accepts: the value in its metadata, but at least gRPC's
-    default of 4 MiB.
-    """
+    """Returns the size of the largest response that the caller accepts, which is at least gRPC's default."""
     metadata = peer.metadata
     asked = str(metadata.get(_FIELD, ""))
     if asked.isdecimal():

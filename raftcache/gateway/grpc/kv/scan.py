@@ -85,9 +85,7 @@ class PageScan:
         self._slots: dict[ShardId, SlotRange] = {}
         """The slots of each shard that is asked, in the order of the round."""
         self._next_parts: dict[ShardId, bytes] = {}
-        """The key at which each shard's scan continues after the current range of keys that the client may read. A
-        shard has no entry if that range is the last.
-        """
+        """For each shard, the start of the next range of keys that the client may read, if there is one."""
 
     def rounds(self) -> Rounds[bytes]:
         """Reads the page in one round, and returns the serialised response.
@@ -119,19 +117,17 @@ class PageScan:
         return scans
 
     def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
-        """Returns the contiguous ranges of keys that the client may read between `start_key` and the end of the scan,
-        but at most the first two. Raises: `PermissionDenied` if there is none.
-        """
+        """Returns the scan's first two readable ranges from `start_key` on. Raises: `PermissionDenied` if it has none."""
         lo = max(self._request.lo, start_key[:PLAIN_KEY_BYTES_MAX])
         hi: bytes | None = self._request.hi or None
         readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, lo, hi)
         return [(lo, hi)] if readable.everything else readable.intersect(lo, hi)[:2]
 
     def _start_keys(self, namespace: int) -> dict[ShardId, bytes]:
-        """Returns the shards to scan and the stored key at which each starts, according to the request and its page
-        token.
+        """Returns the shards to scan, and the stored key at which each starts.
 
-        Raises: `InvalidRequest` or `NamespaceNotFound` if the token does not fit; `OutdatedMap`; `WrongShard` for an unknown shard.
+        Raises: `InvalidRequest` or `NamespaceNotFound` if the token does not fit; `OutdatedMap`; `WrongShard` for an
+        unknown shard.
         """
         gateway, request = self._gateway, self._request
         first, end = stored_range(request.lo, request.hi or None)
@@ -204,11 +200,10 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
 
 
 def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> ShardId:
-    """Validates a shard number that a client sent, and returns it as a `ShardId`.
+    """Validates a shard number that a client sent. With `may_be_closed`, a closed parent passes until it is removed.
 
-    Raises: `InvalidRequest` for the catalog, the internal shard that holds the cluster's metadata and no client keys.
-    `WrongShard` for a shard that is not in this node's map, because the caller would wait in vain for its leader. With
-    `may_be_closed`, a shard that a split has closed is accepted until it is removed.
+    Raises: `InvalidRequest` for the catalog; `WrongShard` for a shard that is not in this node's map, because the
+    caller would wait in vain for its leader.
     """
     if number == CATALOG_SHARD:
         raise InvalidRequest(

@@ -70,23 +70,19 @@ class _SlotQueue:
 
 
 class SlotSequencer:
-    """Holds back the requests of one stream or batch as needed, so that those on the same slot take effect in their
-    order of arrival.
-    """
+    """Holds back each request of a stream or batch while it could overtake an earlier one on its slot."""
 
     __slots__ = ("_queues", "_ready", "_round", "_slot_owners")
 
     def __init__(self, slot_owners: Callable[[], Sequence[ShardId]]) -> None:
-        """Creates a sequencer without requests. `slot_owners` returns the shard that owns each slot, or -1."""
+        """`slot_owners` returns the shard that owns each slot, or -1."""
         self._slot_owners = slot_owners
         self._queues: dict[Slot, _SlotQueue] = {}
         self._ready: list[Request] = []
         self._round = 0
 
     def admit(self, request: Request) -> None:
-        """Accepts the next request, whose token must be unique. It becomes ready at once, unless it could overtake an
-        earlier request on its slot.
-        """
+        """Accepts the next request, whose token must be unique."""
         kind = _kind_of(request)
         queue = self._queues.get(request.slot)
         if queue is None:
@@ -120,9 +116,7 @@ class SlotSequencer:
         return is_final
 
     def _release_next(self, slot: Slot, queue: _SlotQueue) -> None:
-        """Moves the next requests on `slot` from `queue` to the list of requests to submit to the node. It is called
-        when the slot has no request in flight. Writes that were refused because of a split go first.
-        """
+        """Makes the next requests on an idle `slot` ready. Writes that a closed shard has refused go first."""
         refused = [] if queue.bound is None else [_new_attempt(each) for each in queue.bound.requests.values()]
         queue.waiting.extendleft(reversed(refused))
         if not queue.waiting:
@@ -136,9 +130,7 @@ class SlotSequencer:
             self._join(queue, queue.waiting.popleft())
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
-        """Adds `request` to the list of requests to submit to the node, without waiting for the requests in flight on
-        its slot, which `queue` tracks. Concurrent writes are marked so that the node does not reorder them by a retry.
-        """
+        """Makes `request` ready beside those in flight on its slot, and marks concurrent writes as `ordered`."""
         if queue.kind != _READ:
             first = queue.unordered_write
             if first is not None:
@@ -172,9 +164,7 @@ def _kind_of(request: Request) -> int:
 
 
 def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
-    """Forbids the node to retry `write`. If `bound` is given, it also adds the write to `bound` and addresses it to
-    `bound.shard`.
-    """
+    """Forbids the node to retry `write`. With `bound`, it also addresses the write to that shard."""
     write.ordered = True
     if bound is not None:
         write.shard = bound.shard
@@ -182,9 +172,7 @@ def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
 
 
 def _new_attempt(refused: Request) -> Request:
-    """Returns a copy of a write that a closed shard has refused, addressed to the shard that now owns its slot. The
-    `refused` write must not belong to a session.
-    """
+    """Returns a refused write as a new request, which goes by its slot. The write must not belong to a session."""
     return Request(
         refused.token,
         refused.operation,

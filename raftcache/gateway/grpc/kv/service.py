@@ -58,9 +58,7 @@ PIPELINE = f"/{SERVICE}/Pipeline"
 
 
 class KvService:
-    """The gRPC service for key-value operations, such as `Get`, `Put`, `Batch` and `Scan`, which all gRPC servers of a
-    node share. It serves the unary methods (`attach`) and the streaming method `Pipeline` (`open`).
-    """
+    """The `UnaryService` for keys, and the `StreamService` of `Pipeline`. All gRPC servers of a node share it."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -71,15 +69,9 @@ class KvService:
         return (*_OPERATION_METHODS, *_OTHER_METHODS)
 
     def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
-        """Connects a gRPC server, and returns the function to which it submits lists of calls. Their responses go to
-        `sink`.
-        """
         return _UnaryHandler(self._gateway, sink).submit
 
     def open(self, call: GrpcCall, sink: StreamSink) -> PipelineStream:
-        """Returns the handler for a new `Pipeline` call, a stream on which the client sends batches of operations. The
-        handler sends its responses through `sink`.
-        """
         return PipelineStream(self._gateway, call, sink)
 
 
@@ -98,9 +90,7 @@ writes go together, because they share an fdatasync anyway.
 
 
 class _UnaryHandler:
-    """Handles the unary key-value calls of one gRPC server: it submits them to the node, and encodes the node's replies
-    as responses.
-    """
+    """Submits the unary calls of one gRPC server to the node, and encodes the replies."""
 
     def __init__(self, gateway: Gateway, sink: CallSink) -> None:
         self._gateway = gateway
@@ -108,19 +98,13 @@ class _UnaryHandler:
         self._requests: list[Request] = []
         """The requests for the node that the current `submit` has built so far."""
         self._responses: list[CallResponse] = []
-        """The responses that the current `submit` has produced without the node, such as errors. Between calls it is
-        empty.
-        """
+        """The responses that the current `submit` has produced without the node, such as errors."""
         self._table: RoutingTable | None = None
         self._shard_map_bytes = b""
-        """The cached `ShardMapResponse` for the routing table `_table`. After a change of leaders, all clients ask for
-        it at once.
-        """
+        """The cached `ShardMapResponse` for `_table`. After a change of leaders, all clients ask for it at once."""
 
     def submit(self, calls: list[GrpcCall]) -> None:
-        """Checks and decodes a list of gRPC calls, and submits their requests to the node. Each call gets its response
-        through the sink, at once or later.
-        """
+        """Checks, decodes and submits the calls. Each gets its response through the sink, at once or later."""
         gateway = self._gateway
         now_ns = gateway.clock.monotonic_ns()
         cluster = gateway.routes.cluster()
@@ -145,9 +129,7 @@ class _UnaryHandler:
             self._sink.deliver(responses)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Encodes the node's replies as gRPC responses and passes them to the server. Puts of a batch that must be
-        retried are submitted again.
-        """
+        """Responds to the calls of these replies, and resubmits the puts of a batch that must be retried."""
         responses: list[CallResponse] = []
         again: list[Request] = []
         hints = self._gateway.routes.leader_hint
@@ -179,10 +161,9 @@ class _UnaryHandler:
             self._sink.deliver(responses)
 
     def _maybe_defer_response(self, call: GrpcCall, transaction: Transaction, reply: Reply) -> bool:
-        """Schedules the response to a transaction with large results for a later event loop iteration, and returns
-        whether it did. If it returns False, the caller must respond now.
+        """Defers the response to a transaction with large results, and returns whether it did.
 
-        The waiting results count against `limits.in_flight_bytes_max`. Results that do not fit are not postponed.
+        The waiting results count against `limits.in_flight_bytes_max`. Results that do not fit are not deferred.
         """
         gateway = self._gateway
         size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
@@ -198,17 +179,12 @@ class _UnaryHandler:
         return True
 
     def _encode_transaction(self, call: GrpcCall, transaction: Transaction, reply: Reply) -> bytes:
-        """Returns the serialised response to a transaction. Results that exceed the caller's or the node's limit on
-        response size are replaced by errors.
-        """
+        """Returns a transaction's response, within the caller's and the node's limits on its size."""
         hints, values_max = self._gateway.routes.leader_hint, self._gateway.limits.batch_reply_bytes_max
         return encode_transaction_response(transaction, reply, hints, call.peer, values_max=values_max)
 
     def _submit_operation(self, call: GrpcCall, converter: Converter, deadline_ns: int) -> None:
-        """Handles a gRPC call for a single operation, such as Get, Put or Txn, as opposed to a batch or a scan. It
-        decodes the message, checks limits and authorization, and adds the resulting `Request` to the list that this
-        node's router gets next.
-        """
+        """Decodes, checks and queues a call that is a single operation."""
         gateway = self._gateway
         decoded = _fast_decode(converter, call.message) or self._decode(call, converter)
         request = gateway.build_request(call.peer, converter.method, decoded, deadline_ns)
@@ -220,9 +196,9 @@ class _UnaryHandler:
             self._requests.append(request)
 
     def _decode(self, call: GrpcCall, converter: Converter) -> Decoded:
-        """Decodes the request message of one operation, including its namespace. It uses the protobuf library only if
-        the fast decoder cannot handle the fields other than the namespace. Raises: `InvalidRequest`,
-        `NamespaceNotFound`, `PermissionDenied`.
+        """Decodes a request that may name a namespace, without the protobuf library if possible.
+
+        Raises: `InvalidRequest`, `NamespaceNotFound`, `PermissionDenied`.
         """
         gateway, message = self._gateway, call.message
         rest, name = split_namespace(message)
@@ -233,20 +209,13 @@ class _UnaryHandler:
         return decoded
 
     def _scan(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Starts a gRPC `Scan` call, which reads one page of a key range from the shards and responds when they have
-        replied.
-        """
         scan = PageScan(self._gateway, call)
         self._fan_out(call, scan.rounds, deadline_ns, scan.consistency)
 
     def _delete_range(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Starts a gRPC `DeleteRange` call, which does the next step of deleting a key range and responds when the
-        shards have replied.
-        """
         self._fan_out(call, partial(delete_range, self._gateway, call), deadline_ns, Consistency.LINEARIZABLE)
 
     def _random_key(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Starts a gRPC `RandomKey` call, which asks all shards for a random key and responds with one of them."""
         self._fan_out(call, partial(random_key, self._gateway, call), deadline_ns, Consistency.LINEARIZABLE)
 
     def _fan_out(
@@ -257,9 +226,7 @@ class _UnaryHandler:
         Fanout(self._gateway, begin, policy, consistency, self._gateway.traceparent(call.peer)).attempt()
 
     def _batch(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Starts a gRPC `Batch` call, which holds many operations. A batch of only unconditional puts becomes one
-        request per shard; any other is run operation by operation by a `BatchRunner`.
-        """
+        """Starts a `Batch` call, on the fast path if it has only simple puts."""
         gateway = self._gateway
         puts = try_put_batch(gateway, call, deadline_ns)
         if puts is not None:
@@ -281,8 +248,7 @@ class _UnaryHandler:
             self._responses.append((call, batch.encode()))
 
     def _open_session(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Queues the request of an `OpenSession` call, which opens a session for deduplicating retried writes. It goes
-        to the shard that the call names, or that owns the key which it names.
+        """Opens a session on the shard that the call names, or that owns the key which it names.
 
         Raises: `InvalidRequest` if it names neither; `NamespaceNotFound`.
         """
@@ -301,9 +267,6 @@ class _UnaryHandler:
         self._submit_to_shard(call, OpenSession(), deadline_ns, slot=slot, shard=shard)
 
     def _close_session(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Queues the request of a `CloseSession` call, which makes a shard forget a session that deduplicated a
-        client's retried writes.
-        """
         request = parse(kv_pb2.CloseSessionRequest.FromString, call.message)
         shard = client_shard(self._gateway, request.shard, may_be_closed=True)
         self._submit_to_shard(call, CloseSession(request.session), deadline_ns, slot=SHARD_WIDE, shard=shard)
@@ -311,9 +274,7 @@ class _UnaryHandler:
     def _submit_to_shard(
         self, call: GrpcCall, operation: Operation, deadline_ns: int, *, slot: Slot, shard: ShardId | None
     ) -> None:
-        """Checks and authorizes an operation without a key (opening or closing a session), and queues its request for
-        `shard`, or else for the owner of `slot`.
-        """
+        """Checks and queues an operation without a key, for `shard` or else for the owner of `slot`."""
         operation.check(self._gateway.limits)
         self._gateway.admit(call.peer, call.method, operation)
         token: _Token = (call, operation)
@@ -321,10 +282,7 @@ class _UnaryHandler:
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
 
     def _shard_map(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Responds to a `ShardMap` call, by which clients learn each shard's slots and leader and the nodes' addresses,
-        and the slot of their namespace if it is pinned. The response comes from this node's routing table, and is
-        cached until that changes.
-        """
+        """Responds with this node's routing table, and with the slot of the client's namespace if that is pinned."""
         gateway = self._gateway
         name = parse(shard_map_pb2.ShardMapRequest.FromString, call.message).namespace
         permissions = gateway.authorizer.permissions(call.peer.login, call.method)
@@ -338,9 +296,6 @@ class _UnaryHandler:
         self._responses.append((call, response))
 
     def _respond(self, call: GrpcCall, response: bytes | ErrorStatus) -> None:
-        """Passes the serialised response or error status of one call to the gRPC server, which sends it to the
-        client.
-        """
         self._sink.deliver([(call, response)])
 
 
@@ -373,9 +328,7 @@ def _fast_decode(converter: Converter, message: bytes) -> Decoded | None:
 
 
 def _encode_shard_map(table: RoutingTable) -> bytes:
-    """Returns the routing table as a serialised `ShardMapResponse`: each shard's slot ranges, leader and replicas, and
-    each node's client address.
-    """
+    """Returns the routing table as a serialised `ShardMapResponse`."""
     addresses: dict[NodeId, str] = {node.node: node.client_address for node in table.nodes}
     response = shard_map_pb2.ShardMapResponse(epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node)
     for shard in table.shards:
@@ -394,9 +347,7 @@ def _encode_shard_map(table: RoutingTable) -> bytes:
 
 
 def _encode_namespace_route(routes: Routes, name: str) -> bytes:
-    """Returns the serialised fields of a `ShardMapResponse` that say whether the namespace `name` exists, and to which
-    slot it is pinned.
-    """
+    """Returns the fields of a `ShardMapResponse` that say whether the namespace exists, and where it is pinned."""
     try:
         number = routes.namespace(name)
     except (NamespaceNotFound, Unavailable):
@@ -406,9 +357,7 @@ def _encode_namespace_route(routes: Routes, name: str) -> bytes:
 
 
 def _token_of(reply: Reply) -> _Token:
-    """Returns the gRPC call and the operation that `reply` answers. They were attached to the request as its `token`,
-    which comes back with the reply.
-    """
+    """Returns the call and the operation that `reply` answers."""
     token = reply.token
     assert isinstance(token, tuple), f"the token of a call came back as {token!r}"
     return token

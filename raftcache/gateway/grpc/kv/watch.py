@@ -54,27 +54,20 @@ _EVENT_KINDS: Final = {
 
 
 class WatchService:
-    """Serves the streaming gRPC method `Watch`, by which clients subscribe to changes of keys. It creates one
-    `WatchStream` per call.
-    """
+    """Opens a `WatchStream` for each call of `Watch`."""
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub]) -> None:
-        """Creates the gRPC service by which clients subscribe to changes of keys. `watches` returns the node's registry
-        of such subscriptions, and raises `Unavailable` while the node belongs to no cluster.
-        """
+        """`watches` raises `Unavailable` while the node belongs to no cluster."""
         self._gateway = gateway
         self._watches = watches
 
     def open(self, call: GrpcCall, sink: StreamSink) -> WatchStream:
-        """Returns the handler for a new `Watch` stream, on which a client subscribes to changes of keys. The handler
-        sends the changes through `sink`.
-        """
         return WatchStream(self._gateway, self._watches, call, sink)
 
 
 class WatchStream:
-    """Serves one gRPC `Watch` stream. It creates and cancels the client's watchers (subscriptions to the changes of a
-    key range), and sends their events with back-pressure. It implements `StreamHandler`.
+    """The `StreamHandler` of one `Watch` stream. It creates and cancels the client's watchers, each of which subscribes
+    to the changes of a key range, and sends their events.
     """
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub], call: GrpcCall, sink: StreamSink) -> None:
@@ -90,15 +83,11 @@ class WatchStream:
         """The size of each response that the transport has not taken yet, in order."""
         self._unsent_bytes = 0
         self._deferred: deque[Iterator[bytes]] = deque()
-        """The responses that wait for a later event-loop iteration, in order. Each iterator encodes its responses on
-        demand.
-        """
+        """The responses that wait for a later event-loop iteration, in order. They are encoded on demand."""
         self._finish_when_sent: Callable[[], None] | None = None
         """The call that ends the stream, if it was asked to end while responses were still queued in `_deferred`."""
         self._full = False
-        """Whether the stream is paused. It is set when `UNSENT_BYTES_MAX` bytes are unsent, and cleared when half of
-        them have left.
-        """
+        """Whether the stream is paused: from `UNSENT_BYTES_MAX` unsent bytes until half of them have left."""
         self._half_closed = False
         self._finished = False
         self._refusal: RaftCacheError | None = None
@@ -107,18 +96,15 @@ class WatchStream:
 
     @property
     def reading(self) -> bool:
-        """Whether the stream accepts more requests, which it does unless too many responses are unsent."""
         return not self._full
 
     @property
     def accepts_events(self) -> bool:
-        """Returns whether the stream accepts more events, which it does unless its send buffer is full, it is
-        ending, or its client's rights are being checked.
-        """
+        """False while the stream is paused or ending, or its client's rights are being checked."""
         return not (self._full or self._finished or self._refusal is not None or self._subscription.is_waiting())
 
     def receive(self, messages: list[bytes]) -> None:
-        """Handles the client's serialised `WatchRequest` messages. An invalid one ends the stream."""
+        """An invalid request ends the stream."""
         try:
             for data in messages:
                 if not (self._finished or self._finish_when_sent or self._refusal is not None):
@@ -127,15 +113,13 @@ class WatchStream:
             self._finish(error)
 
     def half_close(self) -> None:
-        """Records that the client sends no more requests. The stream ends when its last watcher does."""
+        """The stream ends when its last watcher does."""
         self._half_closed = True
         if not self._watchers:
             self._finish(None)
 
     def sent(self, count: int) -> None:
-        """Records that the transport has taken `count` responses, and resumes paused watchers and reading if enough
-        space is free.
-        """
+        """Resumes the watchers and reading if enough unsent bytes have left."""
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
         if self._full and self._unsent_bytes <= UNSENT_BYTES_MAX // 2 and not (self._finished or self._deferred):
@@ -150,7 +134,7 @@ class WatchStream:
 
     def _check_rights(self) -> None:
         """Ends the watchers whose keys the client may no longer read. It ends the whole stream if the client is no
-        longer signed in, or this node's copy of the users and roles is missing or may be out of date.
+        longer signed in, or this node's auth table is missing or may be stale.
         """
         try:
             permissions = self._gateway.authorizer.permissions(self._peer.login, WATCH)
@@ -163,9 +147,7 @@ class WatchStream:
             self._resume_watchers()
 
     def _refuse(self, error: RaftCacheError) -> None:
-        """Cancels every watch of this gRPC stream with `error`, and then closes the stream. Many watches are cancelled
-        in batches, so that the event loop is not blocked.
-        """
+        """Ends all watchers with `error`, in batches that do not block the event loop, and then the stream."""
         self._refusal = error
         self._subscription.close()
         if self._watchers:
@@ -188,16 +170,13 @@ class WatchStream:
             self._watches().end(watcher, error)
 
     def drain(self) -> None:
-        """Ends all watchers and the stream, because the server is stopping. Each watcher's last response has the
-        position from which to resume it.
-        """
+        """Ends all watchers and the stream. Each watcher's last response has the position from which to resume."""
         self._half_closed = False
         for watcher in list(self._watchers.values()):
             self._watches().end(watcher, stopping_error())
         self._finish(stopping_error())
 
     def cancel(self) -> None:
-        """Ends all watchers without further responses, because the client is gone or the stream has ended."""
         self._finished = True
         self._subscription.close()
         self._deferred.clear()
@@ -206,14 +185,11 @@ class WatchStream:
             self._watches().for_each(watchers, self._watches().end)
 
     def send(self, response: watch_pb2.WatchResponse) -> None:
-        """Sends one response to the watch client. If earlier responses are still queued, it is queued after them."""
+        """Sends one response, after any that are still queued."""
         self.send_all(iter([response.SerializeToString()]))
 
     def send_all(self, responses: Iterator[bytes]) -> None:
-        """Sends serialised responses to the watch client, after any that are still queued.
-
-        If the time budget is spent after a large response, the remaining ones are sent in a later event loop iteration.
-        """
+        """Sends serialised responses within the time budget, after any that are still queued."""
         if not self._finished:
             self._deferred.append(responses)
             if len(self._deferred) == 1:
@@ -239,18 +215,14 @@ class WatchStream:
         self.sent(0)  # Space that the transport freed while responses were deferred has not resumed the stream yet.
 
     def forget(self, watch_id: int) -> None:
-        """Removes a watcher that has had its last response. If it was the last of a half-closed or refused stream, the stream
-        ends.
-        """
+        """Removes a watcher that has ended. A half-closed or refused stream ends with its last one."""
         self._watchers.pop(watch_id, None)
         self._cursors_total -= self._cursors.pop(watch_id, 0)
         if not self._watchers and (self._half_closed or self._refusal is not None):
             self._finish(self._refusal)
 
     def _on_request(self, request: watch_pb2.WatchRequest) -> None:
-        """Handles one request to create or cancel a watcher, or to report its progress. Raises: `InvalidRequest` if it
-        has no action or reuses a watch id.
-        """
+        """Handles one request. Raises: `InvalidRequest` if it has no action, or reuses a watch id."""
         if request.HasField("create"):
             if request.watch_id in self._watchers:
                 raise InvalidRequest(f"watch_id {request.watch_id} is in use", metadata={"field": "watch_id"})
@@ -265,9 +237,7 @@ class WatchStream:
                 watcher.sink.progressed(watcher.position())
 
     def _create(self, watch_id: int, create: watch_pb2.WatchCreate) -> None:
-        """Checks, authorizes and opens a new watcher (a subscription to the changes of a key range) under the client's
-        `watch_id`. If that fails, the watcher gets the error as its only response.
-        """
+        """Checks, authorizes and opens a watcher. If that fails, the error is its only response."""
         gateway, sink = self._gateway, _ResponseSink(self, watch_id, create.previous)
         try:
             gateway.authorizer.permissions(self._peer.login, WATCH)
@@ -286,9 +256,7 @@ class WatchStream:
             sink.ended(error, "")
 
     def _limit_to_readable(self, selection: WatchFilter) -> WatchFilter:
-        """Returns `selection` limited to the keys that the client may read. Raises: `PermissionDenied` if it may read
-        none of them.
-        """
+        """Narrows `selection` to the keys that the client may read. Raises: `PermissionDenied` if there are none."""
         readable = self._gateway.readable_keys(self._peer, WATCH, selection.namespace, selection.lo, selection.hi)
         if readable.everything:
             return selection
@@ -305,9 +273,7 @@ class WatchStream:
 
 
 class _ResponseSink:
-    """Receives the key changes and notices of one watcher (a subscription to a key range), and sends them as
-    `WatchResponse` messages on the watcher's gRPC stream. It implements `WatchSink`.
-    """
+    """The `WatchSink` of one watcher, which sends `WatchResponse` messages on its stream."""
 
     def __init__(self, stream: WatchStream, watch_id: int, previous: bool) -> None:
         self._stream = stream
@@ -315,27 +281,16 @@ class _ResponseSink:
         self._previous = previous
 
     def accepts_events(self) -> bool:
-        """Returns whether more key changes may be delivered now, which they may unless the gRPC stream's send buffer is
-        full or the stream has ended.
-        """
         return self._stream.accepts_events
 
     def created(self, position: str) -> None:
-        """Tells the client that its watch is established. `position` is the token from which it can resume the
-        watch.
-        """
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position, created=True))
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Sends key changes to the watching client, in several responses if they are large. `position` is the token
-        from which it can resume the watch after them.
-        """
         self._stream.send_all(self._responses_for(events, position))
 
     def _responses_for(self, events: WatchEvents, position: str) -> Iterator[bytes]:
-        """Yields the serialised responses that carry `events`. Only the last one has `position`, the token from which a
-        client can resume the watch.
-        """
+        """Yields the serialised fragments that carry `events`. Only the last one has `position`."""
         for number in itertools.count():
             if number == len(events.encoded):
                 _encode_fragment(events, self._previous)
@@ -346,15 +301,9 @@ class _ResponseSink:
         yield watch_pb2.WatchResponse(watch_id=self._id, position=position).SerializeToString() + events.encoded[-1]
 
     def progressed(self, position: str) -> None:
-        """Sends the watching client a response without events, which advances the token from which it can resume the
-        watch to `position`.
-        """
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position))
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Sends the last response of a watch, with `error` if it has failed and the token `position` from which it can
-        be resumed, and removes the watch from its stream.
-        """
         response = watch_pb2.WatchResponse(watch_id=self._id, position=position, ended=True)
         if error is not None:
             fill_detail(response.error, error)
@@ -363,9 +312,7 @@ class _ResponseSink:
 
 
 def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
-    """Returns the key range and event types that a `WatchCreate` request selects. Raises: `InvalidRequest` if its
-    fields contradict each other.
-    """
+    """Returns what a `WatchCreate` selects. Raises: `InvalidRequest` if its fields contradict each other."""
     lo, hi = create.lo, create.hi
     if len([given for given in (create.key, create.prefix, lo or hi) if given]) > 1:
         raise InvalidRequest("a watcher takes only one of key, prefix and range", metadata={"field": "key"})
@@ -382,9 +329,7 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
 
 
 def _encode_fragment(events: WatchEvents, previous: bool) -> None:
-    """Serialises the next events that are not encoded yet, about `FRAGMENT_BYTES` of them, and appends the bytes to
-    `events.encoded`, where all watchers share them. With `previous`, each event includes the key's earlier value.
-    """
+    """Appends about `FRAGMENT_BYTES` of further events to `events.encoded`, with their old values if `previous`."""
     response, size = watch_pb2.WatchResponse(shard=events.shard), 0
     while size < FRAGMENT_BYTES and events.encoded_changes < len(events.changes):
         change = events.changes[events.encoded_changes]
