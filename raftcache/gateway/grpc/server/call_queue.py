@@ -29,18 +29,14 @@ class CallQueue:
     def __init__(
         self, handlers: Handlers, clients: ClientLimiter, sink: CallSink, schedule: Callable[[], None]
     ) -> None:
-        """Creates an empty queue, whose calls get their responses through `sink`. `schedule` must arrange for a call of
-        `dispatch`; the queue uses it when calls that have waited for a password check can go on.
-        """
+        """`schedule` must arrange a call of `dispatch`. It is used when calls have waited for a password check."""
         self._handlers = handlers
         self._gate = SignInGate(handlers)
         self._schedule = schedule
         self._clients = clients
         self._sink = sink
         self._submits = handlers.attach(sink)
-        """The function that accepts each service's calls, by the `id` of the service. The `Handlers` keep the services
-        alive.
-        """
+        """The function that accepts each service's calls, by the `id` of the service, which `Handlers` keeps alive."""
         self._calls: dict[int, list[GrpcCall]] = {service: [] for service in self._submits}
         self._parked: dict[tuple[int, Login], list[GrpcCall]] = {}
         """The calls that wait for a password check, by service and login. They were accepted just before access control
@@ -49,15 +45,11 @@ class CallQueue:
         self._budget = TimeBudget(clients.clock)
 
     def calls_of(self, service: UnaryService) -> list[GrpcCall]:
-        """Returns the list to which the gRPC server appends the calls of this service. The list is never replaced, so
-        the caller may keep it.
-        """
+        """Returns the list to which the server appends this service's calls. It is never replaced."""
         return self._calls[id(service)]
 
     def dispatch(self) -> bool:
-        """Passes the oldest calls to their services, until the time budget of this event-loop iteration is spent.
-        Returns whether calls are left.
-        """
+        """Passes the oldest calls to their services within the time budget, and returns whether any are left."""
         self._budget.restart()
         left = False
         for service, calls in self._calls.items():
@@ -69,9 +61,7 @@ class CallQueue:
         return left
 
     def _submit(self, service: int, calls: list[GrpcCall]) -> None:
-        """Passes gRPC calls to the service whose Python `id()` is `service`. If the service raises, which is a bug,
-        they all get an INTERNAL error.
-        """
+        """Passes calls to a service. If it raises, which is a bug, they all get INTERNAL."""
         try:
             self._submits[service](calls)
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
@@ -81,9 +71,7 @@ class CallQueue:
             self._sink.deliver([(call, error_status) for call in calls])
 
     def _take_chunk(self, service: int, calls: list[GrpcCall]) -> list[GrpcCall]:
-        """Removes the first of the service's `calls`, up to `CHUNK_CALLS_MAX` calls or about `CHUNK_BYTES_MAX` bytes, and
-        returns those whose clients are still signed in.
-        """
+        """Removes the next chunk from `calls`, and returns those of its calls whose clients are still signed in."""
         authorizer = self._gate.authorizer
         count = size = 0
         all_signed_in = True
@@ -99,9 +87,8 @@ class CallQueue:
         return first if all_signed_in else [each for each in first if not self._maybe_park(service, each)]
 
     def _maybe_park(self, service: int, call: GrpcCall) -> bool:
-        """Returns False if the call can run now, because its client is signed in. Otherwise it sets the call aside
-        until the password is checked, or refuses it, and returns True. A call also waits behind earlier calls with the
-        same credentials. `service` is the `id` of the service whose queue held it.
+        """Sets the call aside until its password is checked, and returns whether it did. A call whose client is signed
+        in waits only behind earlier ones of the same login.
         """
         authorizer, login = self._gate.authorizer, call.peer.login
         if (service, login) in self._parked:
@@ -114,9 +101,7 @@ class CallQueue:
         return True
 
     def _unpark(self, service: int, login: Login) -> None:
-        """Puts the calls that have waited for the password check of `login` back at the front of the service's queue, or
-        refuses them if the client is not signed in.
-        """
+        """Requeues the calls of `login` at the front after its password check, or refuses them if that has failed."""
         calls = self._parked.pop((service, login))
         refusal = self._gate.refusal(login, calls[0].method)
         if refusal is None:

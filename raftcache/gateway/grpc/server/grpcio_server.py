@@ -86,30 +86,21 @@ class GrpcioPeer:
         self.metadata: Mapping[str, str | bytes] = {
             str(key): value for key, value in context.invocation_metadata() or ()
         }
-        """The metadata that the client sent with the call."""
         authorization = str(self.metadata.get(_AUTHORIZATION_FIELD, "")).encode("utf-8", "replace")
         self.login: Login = logins.login_of(
             self.address, authorization, () if authorization else _certificate_names(context, tls)
         )
-        """The credentials that the client has given with this call."""
 
     @property
     def cluster(self) -> str:
-        """The id of the cluster that the call is meant for, or empty if the client names none."""
         return str(self.metadata.get(_CLUSTER_FIELD, ""))
 
 
 class GrpcioServer:
-    """A gRPC server built on the grpcio library, as an alternative to the default one on the project's own HTTP/2 code.
-    It opens its own port, passes calls to the services in `Handlers`, and sends their responses.
-    """
+    """The gRPC server on grpcio. Unlike the default one, it opens its own port."""
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
-        """Creates a grpcio-based gRPC server for the methods in `handlers`, which does not listen yet. `clients` limits
-        its calls, and request messages larger than `message_bytes_max` bytes are refused.
-
-        grpcio does not report refused connections, so `clients.on_refused` is never called.
-        """
+        """grpcio does not report refused connections, so `clients.on_refused` is never called."""
         self._handlers = handlers
         self._clients = clients
         self._message_bytes_max = message_bytes_max
@@ -152,9 +143,7 @@ class GrpcioServer:
         return host, bound
 
     def _current_certificates(self) -> grpc.ServerCertificateConfiguration:
-        """Returns the most recently loaded TLS certificates. grpcio calls it for each new connection, so a reload needs
-        no restart.
-        """
+        """Returns the latest certificates. grpcio asks for each new connection, so a reload needs no restart."""
         assert self._tls is not None, "a port without TLS has no certificates"
         return _certificates(self._tls)
 
@@ -201,9 +190,7 @@ class GrpcioServer:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _method_handlers(self) -> dict[str, _MethodHandler]:
-        """Returns grpcio's handler object for every unary and streaming method that the server offers, by full method
-        name.
-        """
+        """Returns grpcio's handler for every method, by its full name."""
         handlers: dict[str, _MethodHandler] = {}
         unary = {method: self._as_awaited(service) for method, service in self._handlers.unary.items()}
         for method, handle_call in {**unary, **self._handlers.awaited}.items():
@@ -213,9 +200,7 @@ class GrpcioServer:
         return handlers
 
     def _as_awaited(self, service: UnaryService) -> AwaitedMethod:
-        """Wraps a `UnaryService`, which takes lists of calls, as a coroutine function that queues one call and waits
-        for its response.
-        """
+        """Wraps `service` as a coroutine function that queues one call and waits for its response."""
         calls, loop = self._queue.calls_of(service), asyncio.get_running_loop()
 
         async def handle_call(call: GrpcCall) -> bytes | ErrorStatus:
@@ -228,9 +213,7 @@ class GrpcioServer:
         return handle_call
 
     def _unary_handler(self, method: str, handle_call: AwaitedMethod) -> Callable[..., Any]:
-        """Returns the coroutine function that grpcio runs for each call of a unary method. It also records the call's
-        metrics.
-        """
+        """Returns the coroutine function that runs each call of a unary method, and records its metrics."""
         name, monotonic_ns, on_ended = (
             method.rpartition("/")[2],
             self._clients.clock.monotonic_ns,
@@ -256,18 +239,14 @@ class GrpcioServer:
         return handle
 
     async def _sign_in(self, call: GrpcCall) -> ErrorStatus | None:
-        """Waits for the check of the call's password, if one is necessary. Returns the status with which the call is
-        refused because its client is not signed in, or None to accept it.
-        """
+        """Waits for any password check, and returns the status that refuses the call, or None to accept it."""
         if call.method in self._handlers.open_methods:
             return None
         await wait_for_password_check(self._gate.authorizer, call.peer.login)
         return self._gate.refusal(call.peer.login, call.method)
 
     async def _read_and_run(self, call: GrpcCall, context: _Context, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
-        """Signs the client of a unary call in, reads the request into `call`, and runs it. Returns its response or error
-        status.
-        """
+        """Signs the client in, reads the request into `call`, and runs it."""
         refusal = await self._sign_in(call)
         if refusal is not None:
             return refusal
@@ -278,9 +257,7 @@ class GrpcioServer:
         return await self._sign_in(call) or await self._run_call(call, handle_call)
 
     async def _run_call(self, call: GrpcCall, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
-        """Runs one unary call under the in-flight limits, and returns its response or error status. An exception in the
-        service becomes INTERNAL.
-        """
+        """Runs one unary call under the in-flight limits. An exception in the service becomes INTERNAL."""
         overloaded = call.admit(self._clients)
         if overloaded is not None:
             return self._gate.limit_status(call.peer.login, overloaded)
@@ -301,9 +278,7 @@ class GrpcioServer:
                 call.release(self._clients)
 
     def _make_call(self, method: str, context: _Context) -> GrpcCall:
-        """Builds a `GrpcCall` without a message from grpcio's call context, with the remaining timeout converted to a
-        monotonic deadline.
-        """
+        """Returns a `GrpcCall` that has no message yet."""
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
         return GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins, self._tls), None)
 
@@ -393,9 +368,7 @@ class _UnsentBytes:
         self._bytes_max = bytes_max
 
     def charge(self, stream: "_GrpcioStreamSink", difference: int) -> None:
-        """Adds `difference` to the unsent bytes of `stream`. If the total exceeds the limit, it ends the stream that
-        holds the most.
-        """
+        """Adds `difference` to the unsent bytes of `stream`, and enforces the limit."""
         self._bytes += difference
         self.by_stream[stream] = self.by_stream.get(stream, 0) + difference
         if not self.by_stream[stream]:
@@ -407,25 +380,18 @@ class _UnsentBytes:
 
 
 class _GrpcioStreamSink:
-    """The sending side of one streaming call on grpcio. It queues the handler's messages for the async generator from
-    which grpcio takes them. It implements `StreamSink`.
-    """
+    """The `StreamSink` of one call. It queues messages for the async generator from which grpcio takes them."""
 
     def __init__(self, unsent: _UnsentBytes) -> None:
         self._unsent = unsent
         self._dropped = False
         self.outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
-        """The messages for the client, followed by None at the end of the stream. The handler's window bounds their
-        number.
-        """
+        """The messages for the client, and None at the end. The handler's window bounds their number."""
         self.error_status: ErrorStatus | None = None
         """The error status with which the stream ends, or None for OK."""
         self._resumed = asyncio.Event()
 
     def send(self, messages: list[bytes]) -> None:
-        """Queues serialised messages for the client, and counts them against the server's limit on unsent bytes. They
-        are discarded after `drop`.
-        """
         if not self._dropped:
             for message in messages:
                 self.outgoing.put_nowait(message)
@@ -445,22 +411,17 @@ class _GrpcioStreamSink:
             self._unsent.charge(self, -self._unsent.by_stream.get(self, 0))
 
     def finish(self, error_status: ErrorStatus | None) -> None:
-        """Ends the stream after its queued messages, with `error_status`, or with OK for None. An error status that was
-        set earlier is kept.
-        """
+        """An error status that was set earlier is kept."""
         self.error_status = self.error_status or error_status
         self.outgoing.put_nowait(None)
 
     def resume(self) -> None:
-        """Wakes the task that reads the client's messages, because the stream's handler accepts messages again."""
         self._resumed.set()
 
     async def read(
         self, requests: AsyncIterator[bytes], handler: StreamHandler, on_bug: Callable[[Exception], None]
     ) -> None:
-        """Passes the client's messages to `handler`, and pauses while the handler does not accept more. It runs as its
-        own task.
-        """
+        """Passes the client's messages to `handler` whenever it is reading. It runs as its own task."""
         try:
             async for message in requests:
                 handler.receive([message])
@@ -485,16 +446,12 @@ class _MethodTable(grpc.GenericRpcHandler):
         self._handlers = handlers
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "_MethodHandler | None":
-        """Returns the handler of the method that an incoming call names, or None, for which grpcio responds
-        UNIMPLEMENTED.
-        """
+        """Returns None for an unknown method, to which grpcio responds UNIMPLEMENTED."""
         return self._handlers.get(handler_call_details.method)
 
 
 def _certificate_names(context: _Context, tls: ClientPortTls | None) -> tuple[str, ...]:
-    """Returns the names under which the verified certificate of a call's client may sign in, or none if it has presented
-    none.
-    """
+    """Returns the names under which the client's verified certificate, if it has one, may sign in."""
     if tls is None or not tls.asks_clients:
         return ()
     for pem in context.auth_context().get("x509_pem_cert", ()):
@@ -503,17 +460,13 @@ def _certificate_names(context: _Context, tls: ClientPortTls | None) -> tuple[st
 
 
 def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:
-    """Converts the seconds that a call has left into a deadline in monotonic nanoseconds, or into `NO_DEADLINE` for
-    None.
-    """
+    """Converts the time that a call has left into its deadline."""
     # grpcio's stubs do not say so, but a call without a deadline has None left.
     return NO_DEADLINE if remaining_s is None else now_ns + int(remaining_s * NS_PER_SECOND)
 
 
 def _options(clients: ClientLimiter, message_bytes_max: int, shared: bool) -> list[tuple[str, int]]:
-    """Returns the options for grpcio's server: the limits on message size, streams and connections, and the keepalive
-    settings. With `shared`, other processes may listen on the same port.
-    """
+    """Returns the options of grpcio's server. With `shared`, other processes may listen on the same port."""
     return [
         # Unless sharing is intended, a second process on the same port would silently take half of the connections.
         ("grpc.so_reuseport", int(shared)),
@@ -530,9 +483,6 @@ def _options(clients: ClientLimiter, message_bytes_max: int, shared: bool) -> li
 
 
 def _certificates(tls: ClientPortTls) -> grpc.ServerCertificateConfiguration:
-    """Converts the client port's private key, certificate chain and trusted client authorities into grpcio's TLS
-    configuration.
-    """
     return grpc.ssl_server_certificate_configuration(
         [(tls.private_key, tls.certificate_chain)], root_certificates=tls.client_authorities or None
     )

@@ -55,9 +55,7 @@ class GrpcCall:
     """The bytes that this call adds to `ClientLimiter.request_bytes` until its service has responded."""
 
     def admit(self, limiter: ClientLimiter) -> Overloaded | None:
-        """Counts this unary call and its request bytes against the node's limits on calls in flight, which `limiter`
-        keeps. Returns None if it is admitted, and else the error with which to refuse it.
-        """
+        """Counts this unary call and its bytes as in flight, or returns the error that refuses it."""
         size = len(self.message)
         overloaded = limiter.admit_call(size)
         if overloaded is None:
@@ -99,9 +97,7 @@ class StreamSink(Protocol):
     """The server's end of one streaming gRPC call, through which the handler sends messages and ends the stream."""
 
     def send(self, messages: list[bytes]) -> None:
-        """Queues serialised messages for the client. `StreamHandler.sent` reports each one once the transport has taken
-        it.
-        """
+        """Queues serialised messages. `StreamHandler.sent` reports each once the transport has taken it."""
         ...
 
     def finish(self, error_status: ErrorStatus | None) -> None:
@@ -159,9 +155,7 @@ class StreamService(Protocol):
     """The implementation of a streaming gRPC method, which creates one `StreamHandler` per call."""
 
     def open(self, call: GrpcCall, sink: StreamSink) -> StreamHandler:
-        """Starts the handler of a new stream, which sends through `sink`. It may already finish the stream before it
-        returns.
-        """
+        """Starts the handler of a new stream. It may finish the stream before it returns."""
         ...
 
 
@@ -173,18 +167,13 @@ raises nothing but `CancelledError`.
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """The table of all gRPC methods that a server offers. Its mappings are keyed by full method name, and no name is in
-    two of them.
-    """
+    """All gRPC methods that a server offers, by full name. No name is in two of the mappings."""
 
     error_status: Callable[[RaftCacheError], ErrorStatus]
     """The function that converts an error of the server itself, such as a limit or a shutdown, to a gRPC status."""
     too_large: Callable[[str, int], RaftCacheError]
-    """The function `too_large(method, size)`, which returns the error for a request that the server did not read
-    because it has at least `size` bytes.
-    """
+    """`too_large(method, size)` returns the error for an unread request of at least `size` bytes."""
     authorizer: Authorizer
-    """The node's `Authorizer`, which checks whether the client of a call is signed in."""
     open_methods: frozenset[str] = frozenset()
     """The awaited and streaming methods that are served without a sign-in. Their requests must be small."""
     unary: Mapping[str, UnaryService] = field(default_factory=dict)
@@ -192,9 +181,7 @@ class Handlers:
     streams: Mapping[str, StreamService] = field(default_factory=dict)
 
     def attach(self, sink: CallSink) -> dict[int, Callable[[list[GrpcCall]], None]]:
-        """Connects a gRPC server to every unary service. Returns the function that accepts each service's calls, by the
-        `id` of the service.
-        """
+        """Attaches `sink` to every unary service, and returns their submit functions by the `id` of the service."""
         return {
             id(service): service.attach(sink) for service in {id(each): each for each in self.unary.values()}.values()
         }

@@ -24,15 +24,10 @@ _Status = health_pb2.HealthCheckResponse
 
 
 class HealthService:
-    """The standard gRPC health service. It keeps a serving status per service name, and notifies the clients that watch
-    one. It is the `StreamService` of `Watch`.
-    """
+    """Keeps a serving status for each service name, and notifies its watchers. It is the `StreamService` of `Watch`."""
 
     def __init__(self, services: Iterable[str]) -> None:
-        """Creates the gRPC health service, with a status for each name in `services`, for the whole server (""), and
-        for "liveness" and "readiness". "liveness" starts as SERVING, and all others as NOT_SERVING until `set` changes
-        them.
-        """
+        """`LIVENESS` starts as SERVING. `services`, the whole server ("") and `READINESS` start as NOT_SERVING."""
         self._services = ("", *services)
         self._statuses: dict[str, int] = {LIVENESS: _Status.SERVING}
         self._watchers: dict[_HealthWatch, None] = {}
@@ -47,9 +42,7 @@ class HealthService:
         return {f"/{SERVICE}/Watch": self}
 
     def set(self, *, serving: bool, ready: bool) -> None:
-        """Sets the health status of all gRPC services (`serving`) and of "readiness" (`ready`), and notifies the
-        watching clients.
-        """
+        """Sets the status of all gRPC services (`serving`) and of `READINESS` (`ready`)."""
         self._statuses |= dict.fromkeys(self._services, _status_of(serving)) | {READINESS: _status_of(ready)}
         self._notify_watchers()
 
@@ -59,9 +52,6 @@ class HealthService:
         self._notify_watchers()
 
     def _notify_watchers(self) -> None:
-        """Sends the current health status to each client with an open `Watch` stream, if it has changed for that
-        client.
-        """
         for watcher in list(self._watchers):
             watcher.send_status()
 
@@ -70,9 +60,7 @@ class HealthService:
         return self._statuses.get(name)
 
     async def _check(self, call: GrpcCall) -> bytes | ErrorStatus:
-        """Serves the gRPC health method `Check`: returns the serialised status of the named service, NOT_FOUND for an
-        unknown name, or INVALID_ARGUMENT for a malformed request.
-        """
+        """Returns a service's status, NOT_FOUND for an unknown name, or INVALID_ARGUMENT for a malformed request."""
         name = _service_name_of(call.message)
         if name is None:
             return _NOT_A_REQUEST
@@ -82,7 +70,7 @@ class HealthService:
         return _encode_status(status)
 
     async def _list(self, call: GrpcCall) -> bytes | ErrorStatus:
-        """Serves the gRPC health method `List`: returns the serialised statuses of all services."""
+        """Returns the statuses of all services."""
         response = health_pb2.HealthListResponse()
         for name, status in self._statuses.items():
             response.statuses[name].status = status
@@ -90,7 +78,6 @@ class HealthService:
         return encoded
 
     def open(self, call: GrpcCall, sink: StreamSink) -> "_HealthWatch":
-        """Starts the handler of a new health `Watch` stream."""
         watcher = _HealthWatch(self, sink)
         self._watchers[watcher] = None
         return watcher
@@ -101,8 +88,8 @@ class HealthService:
 
 
 class _HealthWatch:
-    """Serves one gRPC health `Watch` call, which sends a service's status whenever it changes. It has at most one
-    status in flight, so a slow client skips to the latest.
+    """The `StreamHandler` of one health `Watch`. It has at most one status in flight, so a slow client skips to the
+    latest.
     """
 
     def __init__(self, health: HealthService, sink: StreamSink) -> None:
@@ -115,15 +102,11 @@ class _HealthWatch:
 
     @property
     def reading(self) -> bool:
-        """Whether the stream still waits for the client's one request, which names the service whose health to
-        watch.
-        """
+        """Whether the client's only request, which names the service, is still to come."""
         return self._name is None
 
     def receive(self, messages: list[bytes]) -> None:
-        """Reads the name of the service to watch from the client's request, and sends its current health status. A
-        malformed request ends the stream.
-        """
+        """Sends the status of the named service. A malformed request ends the stream."""
         name = _service_name_of(messages[0])
         if name is None:
             self._sink.finish(_NOT_A_REQUEST)
@@ -144,37 +127,27 @@ class _HealthWatch:
             self._sink.send([_encode_status(number)])
 
     def half_close(self) -> None:
-        """Ends the stream with an error if the client has finished sending without naming a service. Otherwise the
-        health watch continues.
-        """
+        """The watch continues, unless the client has named no service."""
         if self._name is None:
             self._sink.finish(_NOT_A_REQUEST)
 
     def sent(self, count: int) -> None:
-        """Notes that the transport has taken the last health status, and sends the current one if it has changed
-        since.
-        """
         self._sending = False
         self.send_status()
 
     def drain(self) -> None:
-        """Ends the health `Watch` stream with OK, because the server is stopping."""
         self._sink.finish(None)
 
     def cancel(self) -> None:
-        """Stops the health updates for this stream, because the client is gone or the stream has ended."""
         self._health.forget(self)
 
 
 def _status_of(serving: bool) -> int:
-    """Returns the health protocol's enum value SERVING if `serving` is true, and else NOT_SERVING."""
     return int(_Status.SERVING if serving else _Status.NOT_SERVING)
 
 
 def _service_name_of(message: bytes) -> str | None:
-    """Returns the service name in a serialised `HealthCheckRequest`, or None if the message is malformed or too
-    large.
-    """
+    """Returns the service name in a `HealthCheckRequest`, or None if the message is malformed or too large."""
     if len(message) > REQUEST_BYTES_MAX:
         return None
     try:

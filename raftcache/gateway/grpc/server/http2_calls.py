@@ -67,9 +67,7 @@ class CallTarget:
 
 
 class Http2Call:
-    """The base class of one gRPC call on an HTTP/2 stream of the server. It also tells services who the client is, by
-    implementing `Peer`.
-    """
+    """The base class of a gRPC call on an HTTP/2 stream. It implements `Peer`."""
 
     __slots__ = (
         "connection",
@@ -91,7 +89,6 @@ class Http2Call:
         self.head = target.head
         self.route = target.route
         self.login = target.login
-        """The credentials that the client has given with this call."""
         self.started_ns = started_ns
         """The time at which the call's headers arrived."""
         self.expires_ns = started_ns + REQUEST_TIMEOUT_NS
@@ -102,9 +99,7 @@ class Http2Call:
         """Whether the complete request was admitted and queued for its service."""
         self.reader: MessageReader | None = None
         self.reserved_bytes = 0
-        """The bytes that the connection has reserved for this call's large message. It is 0 for none, and -1 while the
-        call waits for a reservation.
-        """
+        """The bytes reserved for this call's large message: 0 for none, and -1 while it waits for a reservation."""
 
     @property
     def address(self) -> str:
@@ -113,12 +108,10 @@ class Http2Call:
 
     @property
     def cluster(self) -> str:
-        """The id of the cluster that the call is meant for, or empty if the client names none."""
         return self.head.cluster
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The custom metadata in the call's request headers."""
         return grpc_wire.metadata_of(self.head.fields)
 
     @property
@@ -161,9 +154,7 @@ class Http2Call:
         return handlers.error_status(handlers.too_large(self.head.method, error.size))
 
     def release(self) -> None:
-        """Frees the call's buffered request bytes and, if it has or awaits one, its share of the memory that the
-        connection sets aside for large request messages.
-        """
+        """Frees the call's buffered request bytes, and the reservation that it has or awaits."""
         if self.reader is not None:
             self.connection.buffered_bytes -= self.reader.buffered
             self.reader = None
@@ -196,14 +187,11 @@ class RefusedCall(Http2Call):
             asyncio.get_running_loop().call_later(REFUSAL_DELAY_SECONDS, self._on_timer)
 
     def _on_timer(self) -> None:
-        """Sends the refused call's error status, because the client has not finished its request within
-        `REFUSAL_DELAY_SECONDS`.
-        """
+        """Sends the error although the client has not finished its request."""
         self.expire()
         self.connection.flush()
 
     def on_reset(self) -> None:
-        """Marks the refused call as finished without sending its error, and detaches it from its HTTP/2 stream."""
         self.finished = True
         self.stream.call = None
 
@@ -255,9 +243,7 @@ class ParkedCall(Http2Call):
 
 
 class UnaryCall(Http2Call):
-    """A unary gRPC call on an HTTP/2 stream. It collects the one request message, and queues it for a
-    `UnaryService`.
-    """
+    """A call that collects one request message, and queues it for a `UnaryService`."""
 
     __slots__ = ()
 
@@ -286,9 +272,7 @@ class UnaryCall(Http2Call):
         self.submit(message)
 
     def submit(self, message: bytes) -> None:
-        """Admits the complete request under the node's in-flight limits, and dispatches it. If a limit is reached, the
-        call fails.
-        """
+        """Dispatches the complete request, or fails the call if the node is at an in-flight limit."""
         server, deadline_ns = self.connection.server, self.deadline_ns
         call = GrpcCall(self.head.method, message, deadline_ns, self, self)
         overloaded = call.admit(server.clients)
@@ -313,9 +297,7 @@ class UnaryCall(Http2Call):
         self._report(error_status.code)
 
     def on_reset(self) -> None:
-        """Ends the call without a response, and counts it as CANCELLED in the metrics, because the client reset its
-        stream or the connection is gone.
-        """
+        """Counts the call as CANCELLED in the metrics."""
         if not self.finished:
             self.end()
             self._report(grpc_wire.CANCELLED)
@@ -338,9 +320,7 @@ class UnaryCall(Http2Call):
                 self.connection.server.clients.in_flight -= 1
 
     def expire(self) -> None:
-        """Fails a call whose time is up with DEADLINE_EXCEEDED. The message says whether the request had reached its
-        service, and may thus have taken effect.
-        """
+        """Fails with DEADLINE_EXCEEDED, whose message says whether the request may have taken effect."""
         self.fail(
             ErrorStatus(
                 grpc_wire.DEADLINE_EXCEEDED, "the deadline passed; the request may have been carried out or not"
@@ -351,23 +331,18 @@ class UnaryCall(Http2Call):
 
 
 class AwaitedCall(UnaryCall):
-    """A unary gRPC call whose method is a coroutine, such as an admin call. It runs in its own task, which is cancelled
-    if the call ends first.
-    """
+    """A call of an awaited method. It runs in its own task, which is cancelled if the call ends first."""
 
     __slots__ = ("_task",)
 
     def dispatch(self, call: GrpcCall) -> None:
-        """Starts an asyncio task that runs the call's coroutine method and sends its response."""
         # No TaskGroup, because no coroutine lives as long as the server. The task is named, held here, and ends with
         # the call.
         self._task = asyncio.get_running_loop().create_task(self._run(call), name=f"serve {call.method}")
         self._task.add_done_callback(lambda _: call.release(self.connection.server.clients))
 
     async def _run(self, call: GrpcCall) -> None:
-        """Awaits the call's method and sends its response. An exception in the method is reported as a bug, and becomes
-        INTERNAL.
-        """
+        """Awaits the method and sends its response. An exception is reported as a bug, and becomes INTERNAL."""
         server = self.connection.server
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:
@@ -385,16 +360,13 @@ class AwaitedCall(UnaryCall):
         server.deliver([(call, response)])
 
     def end(self) -> None:
-        """Marks the call as finished and releases its resources, after cancelling the task that runs its method."""
         if self.submitted and not self.finished:
             self._task.cancel()
         super().end()
 
 
 class StreamCall(Http2Call):
-    """A streaming gRPC call on an HTTP/2 stream. It passes the client's messages to a `StreamHandler`, and is that
-    handler's `StreamSink`.
-    """
+    """A streaming call. It passes the client's messages to a `StreamHandler`, and is that handler's `StreamSink`."""
 
     __slots__ = ("_client_ended", "_deferred", "_half_close_reported", "_handler", "_head_sent", "_signed_in")
 
@@ -430,9 +402,7 @@ class StreamCall(Http2Call):
                 self._handler.cancel()
 
     def _count(self, difference: int) -> None:
-        """Adds `difference` to the node's calls in flight, or to the connection's anonymous streams if the client is not
-        signed in.
-        """
+        """Adds `difference` to the node's calls in flight, or to the connection's anonymous streams."""
         if self._signed_in:
             self.connection.server.clients.in_flight += difference
         else:
@@ -441,9 +411,7 @@ class StreamCall(Http2Call):
     # --- From the client ----------------------------------------------------------------------------------------------
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """Buffers bytes that the client sent on the stream, and passes the complete messages to the handler. `ended`
-        says that the client has sent everything. A malformed or oversized message ends the stream.
-        """
+        """Passes complete messages to the handler. A malformed or oversized one ends the stream."""
         if self.finished:
             return
         self._client_ended = self._client_ended or ended
@@ -455,9 +423,7 @@ class StreamCall(Http2Call):
         self.read()
 
     def read(self) -> None:
-        """Passes the client's buffered messages to the stream's handler while it accepts them and this event-loop
-        iteration has time left. Then it opens the HTTP/2 flow-control window for more.
-        """
+        """Passes the buffered messages to the handler, after a password check if one is due."""
         handler = self._handler
         if self.finished or handler is None or self._deferred:
             return
@@ -478,7 +444,7 @@ class StreamCall(Http2Call):
             self.connection.server.schedule_flush(self.connection)
 
     def _read_supervised(self, handler: StreamHandler) -> None:
-        """Passes the client's buffered messages to `handler`. A malformed message or a bug ends the stream."""
+        """Runs `_read`, and ends the stream on a malformed message or a bug."""
         try:
             self._read(handler)
         except WireError as malformed:
@@ -489,16 +455,14 @@ class StreamCall(Http2Call):
             self.finish(ErrorStatus(INTERNAL, BUG))
 
     def _read_deferred(self) -> None:
-        """Continues to pass the client's buffered messages to the handler, after an earlier event-loop iteration has
-        run out of time.
-        """
+        """Continues to read after the time budget ran out."""
         self._deferred = False
         self.read()
         self.connection.server.schedule_flush(self.connection)
 
     def _read(self, handler: StreamHandler) -> None:
-        """Passes the client's complete messages to `handler` while it accepts them and this event-loop iteration has
-        time left. Then it reports the end of the client's messages, or opens the flow-control window for more.
+        """Passes complete messages to `handler` while it is reading and the time budget lasts. Then it reports a
+        half-close, or opens the flow-control window.
 
         Raises: `WireError` for a malformed or truncated message.
         """
@@ -530,21 +494,15 @@ class StreamCall(Http2Call):
             self.connection.request_window(self, reader.missing)
 
     def on_reset(self) -> None:
-        """Ends the streaming call without a status and cancels its handler, because the client reset the stream or the
-        connection is gone.
-        """
         self._end()
 
     def expire(self) -> None:
-        """Ends the streaming call with DEADLINE_EXCEEDED, because its deadline has passed."""
         self.finish(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, "the stream's deadline has passed"))
 
     # --- From the handler ---------------------------------------------------------------------------------------------
 
     def send(self, messages: list[bytes]) -> None:
-        """Queues serialised messages for the client. If the connection already holds too many unsent bytes, the stream
-        ends with an error instead.
-        """
+        """Ends the stream with an error instead if the connection holds too many unsent bytes."""
         if self.finished:
             return
         connection = self.connection
@@ -559,7 +517,6 @@ class StreamCall(Http2Call):
         connection.server.schedule_flush(connection)
 
     def finish(self, error_status: ErrorStatus | None) -> None:
-        """Ends the stream after its queued messages, with the given error status, or with OK for None."""
         if self.finished:
             return
         self._end()
@@ -575,9 +532,7 @@ class StreamCall(Http2Call):
         connection.server.schedule_flush(connection)
 
     def resume(self) -> None:
-        """Schedules reading, because the handler accepts messages again. It does not read at once, which would re-enter
-        the handler.
-        """
+        """Only schedules reading, because reading at once would re-enter the handler."""
         if not self.finished:
             self.connection.server.resume(self)
 
@@ -593,9 +548,7 @@ class StreamCall(Http2Call):
             self._handler.drain()
 
     def _end(self) -> None:
-        """Marks the streaming call as finished, releases its buffers and its place among the calls in flight, and
-        cancels its handler. A second call does nothing.
-        """
+        """Releases what the call holds, and cancels its handler. It is idempotent."""
         if not self.finished:
             self.finished = True
             self.stream.call = None

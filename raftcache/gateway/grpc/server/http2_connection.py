@@ -110,9 +110,7 @@ _NOT_REDIS: Final = (
 
 
 class GrpcConnection(asyncio.Protocol):
-    """One client connection of the HTTP/2 gRPC server, as an asyncio protocol. It turns received bytes into calls,
-    writes their responses, and enforces timeouts and memory limits. It implements `ServedConnection`.
-    """
+    """A `ServedConnection` that turns received bytes into gRPC calls, and writes their responses."""
 
     def __init__(self, server: Http2GrpcServer, listener: ClientListener) -> None:
         self.server = server
@@ -170,9 +168,7 @@ class GrpcConnection(asyncio.Protocol):
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Registers a newly accepted connection with its listener. It aborts the connection if TLS has not negotiated
-        HTTP/2, or if the listener refuses it.
-        """
+        """Registers with the listener. It aborts if that refuses, or if TLS has not negotiated HTTP/2."""
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
         self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         peer = transport.get_extra_info("peername")
@@ -193,9 +189,7 @@ class GrpcConnection(asyncio.Protocol):
                 self.server.clients.anonymous.add(self, host_of(self.address))
 
     def data_received(self, data: bytes) -> None:
-        """Parses bytes from the client as HTTP/2, and starts or continues its gRPC calls. A Redis client that has
-        connected to this port by mistake gets a Redis error that says so.
-        """
+        """Parses HTTP/2. A Redis client on this port gets a Redis error that explains its mistake."""
         if self._ended_ns:
             return
         self.now_ns = self.server.clock.monotonic_ns()
@@ -220,9 +214,7 @@ class GrpcConnection(asyncio.Protocol):
         return self.server.anonymous_budget if self._anonymous else self.server.budget
 
     def _parse(self, data: bytes) -> None:
-        """Parses received bytes in slices and handles their events. If the time budget is spent, it pauses reading and
-        defers the rest.
-        """
+        """Parses `data` in slices. If the time budget is spent, it pauses reading and defers the rest."""
         at = 0
         while at < len(data):
             budget = self.budget()
@@ -237,9 +229,7 @@ class GrpcConnection(asyncio.Protocol):
         self.flush()
 
     def _parse_deferred(self) -> None:
-        """Parses the received bytes for which an earlier event-loop iteration had no time left, and then resumes
-        reading from the socket if possible.
-        """
+        """Parses the deferred bytes, and resumes reading if possible."""
         data, self._unparsed = self._unparsed, b""
         is_open = self._transport is not None and not (self._ended_ns or self._half_closed_ns)
         self._parse(data if is_open else b"")
@@ -251,9 +241,7 @@ class GrpcConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def pause_writing(self) -> None:
-        """Stops sending response data and reading requests, because the transport's write buffer is full. A client
-        that has not signed in is disconnected instead.
-        """
+        """Stops sending and reading. An anonymous connection is aborted."""
         if self._anonymous:
             asyncio.get_running_loop().call_soon(self.abort)
         self._writable = False
@@ -262,7 +250,6 @@ class GrpcConnection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """Resumes sending response data and reading requests, because the transport's write buffer has space again."""
         self._writable = True
         self._resume_reading()
         self.http2.sender.set_writable(True)
@@ -309,9 +296,7 @@ class GrpcConnection(asyncio.Protocol):
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def _on_events(self, events: list[Http2Event]) -> None:
-        """Acts on the events of the HTTP/2 state machine: starts a gRPC call for each new stream, passes data and
-        resets to their calls, and advances a shutdown of the connection.
-        """
+        """Passes HTTP/2 events to their calls, and advances a shutdown of the connection."""
         for event in events:
             match event:
                 case HeadersReceived():
@@ -359,9 +344,7 @@ class GrpcConnection(asyncio.Protocol):
             self._park(parked)
 
     def _start_call(self, stream: Http2Stream, target: CallTarget, started_ns: int, data: bytes, ended: bool) -> None:
-        """Creates the call for a stream whose headers arrived at `started_ns`, according to its method, and passes it
-        the request bytes that have arrived so far. `ended` says that the client has sent everything.
-        """
+        """Creates the call for a stream, and passes it the request bytes that have arrived so far."""
         error_status = self._refusal(target)
         call: Http2Call
         if error_status is not None:
@@ -418,9 +401,7 @@ class GrpcConnection(asyncio.Protocol):
             self._authorizer.when_ready(login, partial(self._unpark, login))
 
     def _unpark(self, login: Login) -> None:
-        """Starts or refuses the calls that have waited for the password check of `login`, in the order of their
-        arrival.
-        """
+        """Starts or refuses the calls that have waited for the password check of `login`, in order."""
         for parked in self._parked.pop(login):
             parked.on_reset()
             self._start_call(parked.stream, parked.target, parked.started_ns, bytes(parked.data), parked.ended)
@@ -439,11 +420,10 @@ class GrpcConnection(asyncio.Protocol):
     # --- Reservations for large messages ------------------------------------------------------------------------------
 
     def request_window(self, call: Http2Call, missing: int) -> None:
-        """Lets the client send the `missing` bytes of the next message of `call`, by opening the stream's HTTP/2
-        flow-control window.
+        """Opens the stream's flow-control window for the `missing` bytes of its next message.
 
-        Up to `STREAM_WINDOW` is always granted. A larger message must reserve all its bytes from the connection's
-        memory for large messages, and waits in line until enough is free.
+        Up to `STREAM_WINDOW` is always granted. A larger message must reserve all its bytes, and waits in line until
+        enough are free.
         """
         if call.reserved_bytes:
             return
@@ -458,9 +438,7 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(call, missing)
 
     def release(self, call: Http2Call) -> None:
-        """Gives back the connection's memory that `call` has reserved, or waits to reserve, for a large request
-        message, because that has arrived or never will. Waiting calls may then receive theirs.
-        """
+        """Cancels the reservation that `call` has or awaits, and grants those of waiting calls that now fit."""
         if call.reserved_bytes < 0:
             self._waiting_for_window.remove(call)
         else:
@@ -475,15 +453,11 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(self._waiting_for_window.popleft(), missing)
 
     def _can_reserve(self, missing: int) -> bool:
-        """Returns whether the connection's memory for large request messages (`RESERVED_BYTES_MAX`) has `missing` bytes
-        left. A message that is alone always fits.
-        """
+        """Returns whether `missing` more bytes may be reserved. A message that is alone always fits."""
         return not self._reserved_bytes or self._reserved_bytes + missing <= RESERVED_BYTES_MAX
 
     def _reserve(self, call: Http2Call, missing: int) -> None:
-        """Reserves `missing` bytes for the call's large request message, and opens its flow-control window by that
-        much.
-        """
+        """Reserves `missing` bytes for the call, and opens its flow-control window by that much."""
         call.reserved_bytes = missing
         self._reserved_bytes += missing
         self.http2.open_window(call.stream, missing + frames.PADDING_BYTES_MAX, at_once=True)
@@ -507,9 +481,7 @@ class GrpcConnection(asyncio.Protocol):
     # --- Housekeeping -------------------------------------------------------------------------------------------------
 
     def refuse(self, error: RaftCacheError) -> None:
-        """Marks this connection as over the connection limit. All its calls fail with `error`, and it is closed after
-        about a second.
-        """
+        """Fails all calls with `error`, and closes the connection after about a second."""
         self._limit_error = error
 
     def check_timeouts(self, now_ns: int) -> None:
@@ -549,9 +521,7 @@ class GrpcConnection(asyncio.Protocol):
             self.flush()
 
     def _has_failed_to_sign_in(self, now_ns: int) -> bool:
-        """Returns whether the connection must be asked to close, because no call has signed in within
-        `SIGN_IN_TIMEOUT_NS` and it does not watch the node's health.
-        """
+        """Returns whether the connection is still anonymous after `SIGN_IN_TIMEOUT_NS`, and has no health watch."""
         return (
             self._anonymous
             and self._authorizer.enabled
@@ -602,9 +572,6 @@ class GrpcConnection(asyncio.Protocol):
             self.http2.send_final_goaway()
 
     def evict(self) -> None:
-        """Ends this connection with ENHANCE_YOUR_CALM, because all connections together hold too much memory and this
-        one holds the most.
-        """
         self._end("this connection holds too much of the server's memory")
         if self._anonymous:
             self.abort()  # Its write buffer was counted too.
@@ -616,7 +583,6 @@ class GrpcConnection(asyncio.Protocol):
         self.flush()
 
     def abort(self) -> None:
-        """Closes the connection at once, and discards unsent data."""
         if self._transport is not None:
             self._transport.abort()
 

@@ -52,14 +52,9 @@ class MethodRoute:
 
 
 class Http2GrpcServer:
-    """The default gRPC server, on the project's own HTTP/2 implementation. It creates the connections, passes their
-    calls to the services in `Handlers` in batches, and writes the responses.
-    """
+    """Creates the connections, passes their calls to the services in batches, and writes the responses."""
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
-        """Creates a gRPC server for the methods in `handlers`, without any connection. `clients` limits its calls, and
-        request messages larger than `message_bytes_max` bytes are refused.
-        """
         self.handlers = handlers
         self.clients = clients
         self.clock = clients.clock
@@ -74,9 +69,7 @@ class Http2GrpcServer:
         self.unknown_route = MethodRoute("unknown")
 
         self._loop: asyncio.AbstractEventLoop | None = None
-        """The event loop, cached at the first connection, because each `get_running_loop` makes a system call for the
-        process id.
-        """
+        """The event loop, cached because each `get_running_loop` makes a system call for the process id."""
 
         # The work of this event-loop iteration. `_run_scheduled` is scheduled while one of these, or `_queue`, is not
         # empty.
@@ -85,7 +78,7 @@ class Http2GrpcServer:
         self._resumed: list[StreamCall] = []
 
     def _all_routes(self) -> dict[str, MethodRoute]:
-        """Builds the table that tells, for each full gRPC method name, which service or coroutine handles its calls."""
+        """Returns the route of every method, by its full name."""
         handlers = self.handlers
         routes = {
             name: MethodRoute(_short_name(name), service=service, calls=self._queue.calls_of(service))
@@ -109,9 +102,7 @@ class Http2GrpcServer:
     # --- Work that is batched per event-loop iteration ----------------------------------------------------------------
 
     def schedule_flush(self, connection: GrpcConnection) -> None:
-        """Schedules writing the connection's pending frames to its socket at the end of this event-loop iteration. The
-        handlers of its streaming calls then also learn which of their messages were sent.
-        """
+        """Flushes the connection at the end of this event-loop iteration, and tells its streams what was sent."""
         self._to_flush[connection] = None
         self.schedule()
 
@@ -121,22 +112,17 @@ class Http2GrpcServer:
         self.schedule()
 
     def schedule(self) -> None:
-        """Makes sure that the queued calls, resumed streams and pending flushes are processed at the end of this
-        event-loop iteration.
-        """
+        """Makes sure that the batched work runs at the end of this event-loop iteration."""
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self._run_scheduled)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
-        """Schedules `function` on the event loop, which was cached when a client connected."""
         assert self._loop is not None, "there is nothing to do without a connection"
         self._loop.call_soon(function)
 
     def _run_scheduled(self) -> None:
-        """Does the batched work of one event-loop iteration: dispatches the queued calls, lets resumed streams read,
-        and flushes connections.
-        """
+        """Dispatches the queued calls, lets resumed streams read, and flushes connections."""
         self._scheduled = False
         if self._queue.dispatch():
             self.schedule()
@@ -157,9 +143,7 @@ class Http2GrpcServer:
     # --- Responses ----------------------------------------------------------------------------------------------------
 
     def deliver(self, responses: list[CallResponse]) -> None:
-        """Sends the responses of unary calls, with one write per connection, and records their metrics. Responses to
-        calls that have already ended are dropped.
-        """
+        """Sends the responses with one write per connection. Those to calls that have ended are dropped."""
         clients = self.clients
         now_ns, on_ended = self.clock.monotonic_ns(), clients.on_ended
         connections: dict[GrpcConnection, None] = {}

@@ -33,8 +33,7 @@ LazyOperation = kv_pb2.Operation | bytes
 
 
 def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage:
-    """Parses `data` with the protobuf parser `from_string`, and returns the message. The fields of a large message are
-    counted first, to bound the time and memory that parsing takes.
+    """Parses `data` with the protobuf parser `from_string`.
 
     Raises: `InvalidRequest` if it is malformed; `BatchTooLarge` if it has more than `FIELDS_MAX` fields.
     """
@@ -118,9 +117,7 @@ def _field(data: bytes, at: int, message_end: int) -> tuple[int, int, int]:
 
 
 def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
-    """Decodes the varint at offset `at`, and returns `(value, offset after it)`. Raises: `InvalidRequest` if it is cut
-    short or too long.
-    """
+    """Returns the varint at `at` and the offset after it. Raises: `InvalidRequest` if it is cut short or too long."""
     number = shift = 0
     while at < end and shift < 64:
         byte = data[at]
@@ -133,14 +130,10 @@ def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
 
 
 def _malformed(why: str) -> InvalidRequest:
-    """Returns the error for a request that is not a valid protobuf message, with `why` as the reason."""
     return InvalidRequest(f"the request is not a valid message of its type: {why}")
 
 
 def _too_many_fields() -> BatchTooLarge:
-    """Returns the error for a request that has more than `FIELDS_MAX` protobuf fields, and would cost too much to
-    parse.
-    """
     return BatchTooLarge(
         f"the request has more than {FIELDS_MAX} protobuf fields, nested ones included: split it",
         metadata={"limit": str(FIELDS_MAX)},

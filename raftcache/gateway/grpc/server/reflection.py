@@ -25,9 +25,7 @@ imports, has about 50 KiB.
 
 
 class ReflectionService:
-    """The standard gRPC reflection service, which describes the named services to tools such as grpcurl. It is the
-    `StreamService` of both v1 and v1alpha.
-    """
+    """The `StreamService` that describes the named services to tools such as grpcurl."""
 
     def __init__(self, services: tuple[str, ...], authorizer: Authorizer) -> None:
         self._authorizer = authorizer
@@ -38,13 +36,10 @@ class ReflectionService:
         return {f"/{service}/ServerReflectionInfo": self for service in SERVICES}
 
     def open(self, call: GrpcCall, sink: StreamSink) -> "_ReflectionStream":
-        """Starts the handler of a new reflection stream."""
         return _ReflectionStream(self, self._authorizer, call, sink)
 
     def respond(self, message: bytes) -> bytes:
-        """Returns the serialised response to one serialised `ServerReflectionRequest`. Raises: `DecodeError` if it is
-        malformed.
-        """
+        """Returns the response to one `ServerReflectionRequest`. Raises: `DecodeError` if that is malformed."""
         request = reflection_pb2.ServerReflectionRequest.FromString(message)
         responses: Iterator[reflection_pb2.ServerReflectionResponse]
         responses = self._servicer.ServerReflectionInfo(iter([request]), None)
@@ -72,13 +67,10 @@ class _ReflectionStream:
 
     @property
     def reading(self) -> bool:
-        """Whether the stream accepts more reflection requests, which it does unless too many responses are unsent."""
         return self._unsent < _UNSENT_RESPONSES_MAX
 
     def receive(self, messages: list[bytes]) -> None:
-        """Sends one response for each serialised reflection request. A malformed request ends the stream with
-        INVALID_ARGUMENT.
-        """
+        """A malformed request ends the stream with INVALID_ARGUMENT."""
         try:
             responses = [self._service.respond(message) for message in messages]
         except DecodeError:
@@ -88,21 +80,15 @@ class _ReflectionStream:
         self._sink.send(responses)
 
     def half_close(self) -> None:
-        """Ends the reflection stream with OK, because the client has sent its last request."""
         self._sink.finish(None)
 
     def sent(self, count: int) -> None:
-        """Notes that the transport has taken `count` responses, and resumes reading requests if the stream had paused
-        for them.
-        """
         was_reading, self._unsent = self.reading, self._unsent - count
         if not was_reading and self.reading:
             self._sink.resume()
 
     def drain(self) -> None:
-        """Ends the reflection stream with OK, because the server is stopping."""
         self._sink.finish(None)
 
     def cancel(self) -> None:
-        """Stops following the client's rights, because the reflection stream has ended."""
         self._subscription.close()

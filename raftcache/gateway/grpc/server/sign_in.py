@@ -28,9 +28,7 @@ _STATUSES_CACHED_MAX: Final = 64
 
 
 class LoginCache:
-    """The `Login` objects of recent gRPC calls, so that calls with the same client and credentials share one, and their
-    credentials are checked once. When it is full, it forgets the oldest.
-    """
+    """The logins of recent calls, so that a client's credentials are checked once. When full, it forgets the oldest."""
 
     def __init__(self, authorizer: Authorizer, logins_max: int) -> None:
         self._authorizer = authorizer
@@ -38,9 +36,7 @@ class LoginCache:
         self._logins: dict[tuple[str, bytes, tuple[str, ...]], Login] = {}
 
     def login_of(self, address: str, authorization: bytes, certificate_names: tuple[str, ...]) -> Login:
-        """Returns the `Login` of the client at `address` (`host:port`) that has sent the header value `authorization`,
-        which may be empty, and has shown a certificate with `certificate_names`.
-        """
+        """Returns the login of the client at `address` (`host:port`). Its `authorization` header may be empty."""
         if len(authorization) > AUTHORIZATION_BYTES_MAX:
             authorization = b"invalid"
         # The names are a part of the key, because a later connection from the same address may have another certificate.
@@ -80,9 +76,7 @@ class SignInGate:
         raise AssertionError(f"{login} has permissions, but is not signed in")
 
     def limit_status(self, login: Login, error: RaftCacheError) -> ErrorStatus:
-        """Returns the status for a call that is refused with `error` because the node is at a limit. It names the limit
-        only if the client is signed in.
-        """
+        """Returns the status for the limit `error`. It names the limit only if the client is signed in."""
         if not self.authorizer.is_signed_in(login):
             error = type(error)("this node is at one of its limits: use another node, or retry later")
         return self._handlers.error_status(error)
@@ -94,9 +88,7 @@ class RightsSubscription:
     """
 
     def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
-        """Subscribes to `authorizer`, and calls `on_change` whenever the rights of `login` may have changed, until
-        `close`. If its password must be checked first, `on_change` is called after that check.
-        """
+        """`on_change` is called until `close`, each time after any password check that is due."""
         self._checking_password = False
         """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
         self._authorizer = authorizer
@@ -119,9 +111,7 @@ class RightsSubscription:
         return self._checking_password
 
     def _on_announced(self) -> None:
-        """Calls `on_change` unless the client has the same permissions as before, after a check of its password if
-        one is needed.
-        """
+        """Calls `on_change`, after any password check, unless the client has the same permissions as before."""
         if self._checking_password:
             return
         if self._permissions is None or self._usable_permissions() is not self._permissions:

@@ -97,9 +97,7 @@ RETRY_DELAY_MS: dict[str, int] = {
     # An operator must free disk space.
     StorageFull.reason: 5_000,
 }
-"""The delay before a retry that is suggested to clients for each retryable reason, in milliseconds
-(google.rpc.RetryInfo).
-"""
+"""The delay that google.rpc.RetryInfo suggests to clients, for each retryable reason."""
 
 MESSAGE_BYTES_MAX = 1024
 """The size to which an error's message is truncated. It is sent twice, percent-encoded (at worst three times as long)
@@ -122,9 +120,7 @@ def status_code(error: RaftCacheError) -> StatusCode:
 
 
 def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
-    """Returns the gRPC status, with details, for a call that failed with `error`. `shard` is added to the metadata
-    unless it is negative.
-    """
+    """Returns the gRPC status of `error`, with details. A negative `shard` means none."""
     code, message = status_code(error), _truncate(error.message, MESSAGE_BYTES_MAX)
     number: int = code.value[0]
     details = [_pack(_error_info(error, shard))]
@@ -144,9 +140,7 @@ def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
 
 
 def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int = -1) -> None:
-    """Writes `error` into the `ErrorDetail` message that takes the place of one result, for example in a batch. `shard`
-    is added to the metadata unless it is negative.
-    """
+    """Writes `error` into the message that replaces one result, as in a batch. A negative `shard` means none."""
     number: int = status_code(error).value[0]
     detail.code = number
     detail.reason = error.reason
@@ -166,9 +160,7 @@ def _error_metadata(error: RaftCacheError, shard: int) -> dict[str, str]:
 
 
 def _error_info(error: RaftCacheError, shard: int) -> error_details_pb2.ErrorInfo:
-    """Returns the `google.rpc.ErrorInfo` for a gRPC status: the error's reason and metadata, the shard unless it is
-    negative, whether the request certainly had no effect (`definite`), and whether it may be retried.
-    """
+    """Returns the error's reason and metadata, including whether it is definite and retryable."""
     facts = _error_metadata(error, shard)
     facts["definite"] = "true" if error.definite else "false"
     facts["retryable"] = "true" if error.retryable else "false"
