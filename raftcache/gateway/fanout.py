@@ -167,9 +167,7 @@ def _page_bytes(reply: Reply) -> int:
 
 
 def all_shards(gateway: Gateway) -> list[ShardId]:
-    """Returns the ids of all shards that hold client keys, according to this node's shard map. Raises: `Unavailable` if
-    there are none.
-    """
+    """Returns the shards in this node's shard map, without the catalog. Raises: `Unavailable` if there are none."""
     shards = [route.shard for route in gateway.routes.table().shards]
     if not shards:
         raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
@@ -177,9 +175,7 @@ def all_shards(gateway: Gateway) -> list[ShardId]:
 
 
 def shards_of_namespace(gateway: Gateway, namespace: int) -> list[ShardId]:
-    """Returns the ids of the shards that may hold keys of the namespace with this number: one if it is pinned, and
-    otherwise all. Raises: `Unavailable` if this node knows no shards.
-    """
+    """Returns the shards that may hold keys of the namespace. Raises: `Unavailable` if this node knows no shards."""
     if is_pinned(namespace) and (owner := gateway.routes.slot_owners()[pinned_slot(namespace)]) >= 0:
         return [owner]
     return all_shards(gateway)
@@ -263,9 +259,7 @@ def merge_in_order(items: dict[bytes, T], next_keys: list[bytes], limit: int) ->
 
 
 def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, random: Random) -> Rounds[bytes]:
-    """Picks a random key of the namespace that is in the set `readable`, as a generator like `draw_key`. Each of the
-    set's ranges that has keys is equally likely. It returns empty bytes if there is no such key.
-    """
+    """Like `draw_key`, but within `readable`. Each of its ranges that has keys is equally likely."""
     for lo, hi in random.sample(readable.ranges, len(readable.ranges)):
         key = yield from draw_key(shards, PickKey(random.getrandbits(64), namespace, lo, hi), random)
         if key:
@@ -274,8 +268,7 @@ def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, 
 
 
 def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds[bytes]:
-    """Picks a random key in the range of `pick` from all of `shards`, for RANDOMKEY and the gRPC method `RandomKey`. It returns empty bytes if
-    there is no key.
+    """Returns a random key in the range of `pick`, or empty bytes if there is none.
 
     Each shard answers `pick` with a candidate key and its number of keys. One shard is drawn, weighted by that number.
     """

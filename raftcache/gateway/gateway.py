@@ -90,16 +90,15 @@ class InFlightBytes:
 
 
 def _unlimited_budget() -> SharedBudget:
-    """Returns a limit on the work per event-loop iteration that is so high that it is never reached. It is the default
-    of `Gateway.budget`, and needs no event loop because it never defers work.
-    """
+    """Returns a budget that never defers work, and so needs no event loop."""
     return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
 
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """What the gRPC services and the Redis server need to serve clients: the node to which they submit requests, the
-    routing information, the limits and the authorizer.
+    """What the gRPC services and the Redis server need to serve clients.
+
+    In the checks of rights, `method` names the gRPC method for the audit log.
     """
 
     node: Submitter
@@ -109,15 +108,12 @@ class Gateway:
     limits: LimitsSection
     settings: GatewaySettings
     authorizer: Authorizer = field(default_factory=standalone_authorizer)
-    """The `Authorizer` that signs clients in and checks their rights. The default allows everything."""
+    """Signs clients in and checks their rights. The default allows everything."""
     in_flight: InFlightBytes = field(default_factory=InFlightBytes)
-    """The memory that unfinished requests of all clients hold."""
     tracing: bool = False
     """Whether this node records trace spans. If not, the callers' trace context is not read."""
     budget: SharedBudget = field(default_factory=_unlimited_budget)
-    """The time that one event-loop iteration may spend on reading batches and starting admin calls. The default is
-    unlimited and needs no event loop.
-    """
+    """The time that one event-loop iteration may spend on reading batches and starting admin calls."""
     metrics: Metrics | None = None
     """The node's metrics, for what happens inside batches and pipelines, which the gRPC server does not see."""
 
@@ -153,10 +149,8 @@ class Gateway:
             )
 
     def build_request(self, peer: Peer, method: str, decoded: Decoded, deadline_ns: int) -> Request:
-        """Checks one decoded client operation against the size limits and the client's permissions, and returns it as a
-        `Request` that the node can route to its shard.
-
-        The caller sets the request's `token`, the value by which it will recognise the reply.
+        """Checks an operation's size and the client's rights, and returns it as a request whose `token` the caller
+        sets.
 
         Raises: `InvalidRequest`, `Unauthenticated`, `PermissionDenied`.
         """
@@ -175,9 +169,8 @@ class Gateway:
         )
 
     def admit(self, peer: Peer, method: str, operation: Operation, stamp: SessionStamp | None = None) -> None:
-        """Checks that `peer` has the rights on all keys of `operation`, which may then be submitted. It also stores the
-        client's user in `stamp`, the write's place in a client session, and in an operation that uses a lease or a
-        session, so that the state machine can check who owns them. `method` names the gRPC method for the audit log.
+        """Authorizes `operation`, and stores the user in it and in `stamp`, so that the state machine can check who
+        owns a lease or a session.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """
@@ -188,25 +181,18 @@ class Gateway:
             operation.set_requester(self.requester(peer, method))
 
     def requester(self, peer: Peer, method: str) -> Requester:
-        """Returns the user of `peer` as the state machine needs it to check who owns a lease or a session. `method`
-        names the gRPC method for the audit log.
-
-        Raises: `Unauthenticated`, `Unavailable`.
-        """
+        """Returns the user of `peer`, and whose leases it may use. Raises: `Unauthenticated`, `Unavailable`."""
         permissions = self.authorizer.permissions(peer.login, method)
         if permissions.has(Privilege.ADMIN):
             return Requester(permissions.user_id, LeaseScope.ALL)
         return Requester(permissions.user_id, LeaseScope.UNOWNED if permissions.all_keys else LeaseScope.OWN)
 
     def traceparent(self, peer: Peer) -> str:
-        """Returns the W3C trace context from the caller's metadata without validating it, or "" if there is none or
-        tracing is off.
-        """
+        """Returns the caller's W3C trace context, unvalidated, or "" if there is none or tracing is off."""
         return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Checks that `peer` may read every key that `operation` reads, and write every key that it writes. `method`
-        names the gRPC method for the audit log.
+        """Checks that `peer` may read every key that `operation` reads, and write every key that it writes.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """
@@ -225,9 +211,8 @@ class Gateway:
             )
 
     def namespace_for(self, peer: Peer, method: str, name: str) -> int:
-        """Returns the number of the namespace that a client has named; an empty `name` means the default namespace. A
-        user without any right in it is refused, and does not learn whether it exists. `method` names the gRPC method
-        for the audit log.
+        """Returns the number of the namespace `name`, or of the default one if `name` is empty. A user without any
+        right in it is refused, and does not learn whether it exists.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `NamespaceNotFound`, `Unavailable`.
         """
@@ -245,9 +230,8 @@ class Gateway:
         return DEFAULT_NAME if number == DEFAULT_NAMESPACE else self.routes.namespace_name(number)
 
     def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:
-        """Returns the set of all keys in the namespace that `peer` may read. A call on the range `[lo, hi)`, such as a
-        scan, uses it to leave out the other keys. A `hi` of None means no upper bound. `method` names the gRPC method
-        for the audit log.
+        """Returns all keys of the namespace that `peer` may read, to filter a call on the range `[lo, hi)`. A `hi` of
+        None means no upper bound.
 
         Raises: `PermissionDenied` if `peer` may read no key of the range; `Unauthenticated`; `Unavailable`.
         """
@@ -310,9 +294,7 @@ def _request_field_names(method: str) -> Collection[str]:
 
 
 def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
-    """Returns the error for a value or operation (`what`) that is refused because unfinished batches and scans hold
-    `bytes_max` bytes.
-    """
+    """Returns the error for a value, page or operation (`what`) that would exceed `limits.in_flight_bytes_max`."""
     return Overloaded(
         f"unfinished batches and scans hold their limit of {bytes_max} bytes: retry this {what} later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},

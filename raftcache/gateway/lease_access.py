@@ -33,9 +33,8 @@ from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 
 def needs_lease_check(operation: Operation) -> bool:
-    """Returns whether an operation that `Gateway.build_request` has accepted must be submitted through a
-    `CheckedLeaseRequest`, which checks rights after a read. That holds if it observes a lock and may wait, or if it
-    names a lease by id and its user may not read and write all keys.
+    """Returns whether an admitted operation must go through a `CheckedLeaseRequest`: if it may wait for a lock, or if
+    it names a lease by id and its user may not read and write all keys.
     """
     if isinstance(operation, ObserveLock):
         return operation.wait_ms > 0
@@ -55,9 +54,7 @@ class CheckedLeaseRequest:
         self._sink = sink
 
     def start(self) -> None:
-        """Submits the read after which the rights are checked: a lookup of the lease, or the request itself if it
-        observes a lock.
-        """
+        """Submits the read: a lookup of the lease, or the request itself if it observes a lock."""
         read = request = self._request
         operation = request.operation
         if isinstance(operation, (KeepAlive, RevokeLease, GetLease)):
@@ -66,15 +63,11 @@ class CheckedLeaseRequest:
         self._gateway.node.submit([read], CallbackSink(self._on_read))
 
     def _on_read(self, reply: Reply) -> None:
-        """Goes on with the `reply` to the read once the client's password is checked. That takes a while only if access
-        control was switched on meanwhile.
-        """
+        """Waits for a password check first, if access control was switched on meanwhile."""
         self._gateway.authorizer.when_ready(self._peer.login, partial(self._decide, reply))
 
     def _decide(self, reply: Reply) -> None:
-        """Checks the client's rights, given the `reply` to the first read. It then submits the request if it is a
-        write, and otherwise delivers the part of `reply` that the user may see. A refusal is delivered as the reply.
-        """
+        """Checks the client's rights, and then submits the write, or delivers what the user may see or a refusal."""
         operation, found = self._request.operation, reply.result
         assert isinstance(operation, LeaseOperation), type(operation)
         try:
@@ -111,9 +104,7 @@ class CheckedLeaseRequest:
             self._require(found.namespaces[position], key, reads=False)
 
     def _visible_part(self, found: LeaseResult) -> LeaseResult:
-        """Returns what the user may see of the lease `found`: nothing if the user may not use it, and otherwise all but
-        the keys that the user may not read.
-        """
+        """Returns the lease without the keys that the user may not read, or nothing if the user may not use it."""
         if not found.lease:
             return found
         terms = LEASE_TERMS.decode(found.terms)
@@ -127,9 +118,7 @@ class CheckedLeaseRequest:
         return visible
 
     def _could_have_made(self, found: LeaseResult, terms: LeaseTerms) -> bool:
-        """Returns whether the user has the rights to be granted a lease with these `terms`, and to attach the keys of
-        the lease `found` to it.
-        """
+        """Returns whether the user may be granted a lease with these `terms`, and attach the keys of `found` to it."""
         for position, key in enumerate(found.keys):
             if not self._may(found.namespaces[position], key, reads=False, writes=True):
                 return False

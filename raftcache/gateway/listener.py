@@ -83,9 +83,7 @@ class ServedConnection(Protocol):
         ...
 
     def evict(self) -> None:
-        """Frees the connection's buffers and closes it, because clients hold too much memory and this one holds
-        most.
-        """
+        """Frees the buffers and closes the connection, because clients hold too much memory and it holds most."""
         ...
 
     def abort(self) -> None:
@@ -94,19 +92,14 @@ class ServedConnection(Protocol):
 
 
 class OnCallEnded(Protocol):
-    """A callback that records finished client calls in the metrics: `count` calls of `method` that ended with the gRPC
-    status `code` after `took_ns` nanoseconds each.
-    """
+    """A callback that records finished client calls in the metrics."""
 
     def __call__(self, method: str, code: str, took_ns: int, count: int = 1, /) -> None:
-        """Records in the metrics that `count` calls of `method` have ended with the gRPC status `code`, after `took_ns`
-        nanoseconds each.
-        """
+        """Records `count` calls of `method` that have ended with the gRPC status `code`, after `took_ns` each."""
 
 
 class ClientLimiter:
-    """Counts the connections, calls in flight and buffered bytes of all clients of a node, and enforces their
-    limits, which apply to all client ports together.
+    """Counts and limits the connections, calls in flight and buffered bytes of all clients of a node.
 
     The gRPC and Redis servers share one. It also holds their clock and their callbacks for metrics and logging.
     """
@@ -144,9 +137,7 @@ class ClientLimiter:
         self.blocked = 0
         """The number of Redis clients that wait in a command such as BLPOP. They do not count in `in_flight`."""
         self.request_bytes = 0
-        """The request bytes of the unary calls that the handlers have not finished, including calls that the client has
-        cancelled.
-        """
+        """The request bytes of the unary calls that the handlers have not finished, even if they are cancelled."""
         self.listeners: list[ClientListener] = []
         """The listeners that are open."""
         self.held_bytes = 0
@@ -170,8 +161,7 @@ class ClientLimiter:
         )
 
     def admit_call(self, size: int) -> Overloaded | None:
-        """Admits a unary call whose request has `size` bytes: counts it in `in_flight` and `request_bytes`, and returns
-        None. Returns the error if a limit refuses the call.
+        """Counts a unary call with a request of `size` bytes as in flight, or returns the error that refuses it.
 
         The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all
         others.
@@ -206,9 +196,7 @@ class ClientLimiter:
         self.anonymous.discard(connection)
 
     def _evict(self) -> None:
-        """Closes the connections that hold most memory, until the total is within the limit. Those that have not signed in
-        go first.
-        """
+        """Closes the largest connections, anonymous ones first, until the total is within the limit."""
         self._evicting = False
         self._evict_anonymous(self.held_bytes - self.limits.in_flight_bytes_max)
         while self.held_bytes > self.limits.in_flight_bytes_max:
@@ -219,15 +207,13 @@ class ClientLimiter:
             self.release_connection(largest)
 
     def evict_anonymous(self) -> None:
-        """Closes connections that have not signed in, until together they buffer at most an eighth of `held_bytes_max`.
-        That keeps them from slowing down other clients, whose pipelines are throttled at a quarter of it.
+        """Closes anonymous connections until they hold at most an eighth of `limits.in_flight_bytes_max`. That keeps
+        them from slowing down other clients, whose pipelines are throttled at a quarter of it.
         """
         self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.in_flight_bytes_max // 8)
 
     def _evict_anonymous(self, excess: int) -> None:
-        """Closes connections that have not signed in until `excess` bytes are free: each time the largest of the host
-        that holds most.
-        """
+        """Frees `excess` bytes, each time by closing the largest anonymous connection of the host that holds most."""
         if excess <= 0:
             return
         ranked: list[tuple[int, ServedConnection]] = []
@@ -265,9 +251,7 @@ class ClientLimiter:
         return True
 
     def _close_oldest_anonymous(self) -> bool:
-        """Closes the oldest connection that has not signed in, of the host that has most of them. Returns whether
-        there was one.
-        """
+        """Closes the oldest anonymous connection of the host that has most. Returns whether there was one."""
         if not self.anonymous:
             return False
         oldest = self.anonymous.oldest_of_largest_group()
@@ -287,9 +271,7 @@ class ClientListener:
         *,
         protocols: tuple[str, ...] = (),
     ) -> None:
-        """Creates a listener that is not started yet. `connect` creates the `ServedConnection` for each new client.
-        `protocols` are the protocol names that TLS offers through ALPN.
-        """
+        """`connect` creates the `ServedConnection` for each client. TLS offers `protocols` through ALPN."""
         self.limiter = clients
         self.connections: dict[ServedConnection, int] = {}
         """The open connections, each with the number of connections that were accepted before it."""
@@ -331,13 +313,10 @@ class ClientListener:
         return host, bound
 
     def _make_connection(self) -> asyncio.Protocol:
-        """Creates the asyncio protocol for a client that has just connected to this port."""
         return self._connect(self)
 
     def _with_tls(self, bound: Any, context: ssl.SSLContext) -> TlsServer:
-        """Returns a TLS server that takes over the sockets of the asyncio server `bound`, which must not have started
-        serving.
-        """
+        """Returns a TLS server that takes over the sockets of `bound`, which must not have started serving."""
         descriptors_max = self.limiter.descriptors_max
         return TlsServer(
             take_over_sockets(bound, BACKLOG),

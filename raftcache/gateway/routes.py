@@ -72,14 +72,10 @@ class RoutingTable:
 
 
 class Routes(Protocol):
-    """The interface through which the gRPC and Redis servers look up which shard owns a slot, which node leads a shard,
-    and which number a namespace has. The results may be stale.
-    """
+    """Looks up shards, leaders and namespaces. All methods but `table` are cheap enough for every request."""
 
     def cluster(self) -> str:
-        """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none. It is cheap
-        enough for every request.
-        """
+        """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none."""
         ...
 
     def table(self) -> RoutingTable:
@@ -89,9 +85,7 @@ class Routes(Protocol):
         ...
 
     def owns_slots(self, shard: ShardId) -> bool:
-        """Returns whether the shard owns any slots, and is therefore in the routing table. It is cheap enough for every
-        request.
-        """
+        """Returns whether the shard owns any slots, and is therefore in the routing table."""
         ...
 
     def slots_of(self, shard: ShardId) -> SlotRange | None:
@@ -101,22 +95,17 @@ class Routes(Protocol):
         ...
 
     def slot_owners(self) -> Sequence[ShardId]:
-        """Returns the owning shard of each of the 16,384 slots, indexed by slot, with -1 for a slot without owner. It
-        is as stale as the node's cluster metadata, and cheap enough for every request.
-        """
+        """Returns the shard that owns each slot, or -1 for a slot without owner."""
         ...
 
     def leader_hint(self, shard: ShardId) -> LeaderHint | None:
-        """Returns where the leader of `shard` is, for the header of a response. Returns None if this node leads the
-        shard or no leader is known. It is cheap enough for every request.
-        """
+        """Returns where the leader of `shard` is, or None if this node leads it or no leader is known."""
         ...
 
     def namespace(self, name: str) -> int:
-        """Returns the number of the namespace `name`; an empty name means the default namespace. It is cheap enough for
-        every request.
+        """Returns the number of the namespace `name`, or of the default one if `name` is empty.
 
-        Raises: `NamespaceNotFound`.
+        Raises: `NamespaceNotFound`; `Unavailable` if this node has no cluster metadata yet.
         """
         ...
 
@@ -130,9 +119,7 @@ class Routes(Protocol):
 
 
 class MetadataRoutes:
-    """Tells the gRPC and Redis servers which shard owns a slot and which node leads a shard, from this node's copy of
-    the cluster metadata and the leaders that it knows. It implements `Routes`.
-    """
+    """Implements `Routes` from this node's cluster metadata and the leaders that it knows."""
 
     def __init__(
         self,
@@ -143,8 +130,8 @@ class MetadataRoutes:
         this_node: NodeId,
         realm: str = "",
     ) -> None:
-        """Creates the routes from functions that return the node's current knowledge. `owners` gives the slots of each
-        shard that has any, and `slot_owners` the shard of each slot. After a split, both may be ahead of `metadata`.
+        """`owners` gives the slots of each shard that has any, and `slot_owners` the shard of each slot. After a split,
+        both may be ahead of `metadata`.
         """
         self._owners = owners
         self._realm = realm
@@ -159,12 +146,10 @@ class MetadataRoutes:
         self._names: dict[int, str] = {}
 
     def cluster(self) -> str:
-        """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none."""
         cluster = cluster_id_in_realm(self._metadata().cluster, self._realm)
         return str(cluster) if cluster else ""
 
     def table(self) -> RoutingTable:
-        """Returns the current routing table. It is rebuilt only if the cluster metadata or a leader has changed."""
         metadata = self._metadata()
         leaders = {shard: self._leader_node(shard) for shard in self._owners()}
         if self._table is None or self._table[0] is not metadata or self._table[1] != leaders:
@@ -172,9 +157,7 @@ class MetadataRoutes:
         return self._table[2]
 
     def _build_table(self, metadata: ClusterMetadata, leaders: dict[ShardId, NodeId | None]) -> RoutingTable:
-        """Builds the routing table for clients from the cluster metadata and the leader of each shard. It leaves out
-        shards without slots, and replicas that are still joining.
-        """
+        """Builds the table, without the shards that own no slots and the replicas that are still joining."""
         shards = tuple(
             ShardRoute(
                 shard,
@@ -196,13 +179,9 @@ class MetadataRoutes:
         )
 
     def owns_slots(self, shard: ShardId) -> bool:
-        """Returns whether the shard owns any slots according to this node's cluster metadata."""
         return shard in self._owners()
 
     def slots_of(self, shard: ShardId) -> SlotRange | None:
-        """Returns the slots that the shard owns, or that it owned until a split closed it. Returns None if it has
-        never owned any as far as this node knows, or has been removed.
-        """
         listed = self._metadata().shards.get(shard)
         if listed is None:
             return None
@@ -212,13 +191,9 @@ class MetadataRoutes:
         return ranges[0] if ranges else None
 
     def slot_owners(self) -> Sequence[ShardId]:
-        """Returns the owning shard of each slot according to this node's cluster metadata, with -1 for a slot without
-        owner.
-        """
         return self._slot_owners()
 
     def leader_hint(self, shard: ShardId) -> LeaderHint | None:
-        """Returns the client address of the leader of `shard`, or None if this node leads it or no leader is known."""
         leader = self._leader_node(shard)
         if leader is None or leader == self._this_node:
             return None
@@ -227,10 +202,6 @@ class MetadataRoutes:
         return None if node is None else LeaderHint(node.client_address, metadata.epoch)
 
     def namespace(self, name: str) -> int:
-        """Returns the number of the namespace `name`; an empty name means the default namespace.
-
-        Raises: `NamespaceNotFound`; `Unavailable` if this node has no cluster metadata yet.
-        """
         if not name:
             return DEFAULT_NAMESPACE
         metadata = self._metadata()
@@ -239,12 +210,10 @@ class MetadataRoutes:
         return metadata.namespaces.named(name).number
 
     def namespace_name(self, number: int) -> str:
-        """Returns the name of the namespace with this number, or "" if there is none any more."""
         listed = self._metadata().namespaces
         if listed is not self._named:
             self._named, self._names = listed, {each.number: name for name, each in listed.by_name.items()}
         return self._names.get(number, "")
 
     def namespaces_epoch(self) -> int:
-        """Returns the epoch of this node's list of namespaces."""
         return self._metadata().namespaces.epoch

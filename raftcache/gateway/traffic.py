@@ -26,7 +26,6 @@ class OperationCounter:
         self._metrics = metrics
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Counts the operations of the requests, and then submits them to the node unchanged."""
         for request in requests:
             self._metrics.grpc_operations += request.operation.write_count()
         self._node.submit(requests, sink)

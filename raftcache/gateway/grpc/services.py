@@ -31,9 +31,7 @@ def build_handlers(
     caches: Callable[[], ClientCacheHub],
     run_redis: RedisRunner | None = None,
 ) -> Handlers:
-    """Returns the table of all gRPC methods that a node serves: the key-value, admin, health and reflection
-    services. `run_redis` runs the Redis commands of an admin call.
-    """
+    """Returns all gRPC methods that a node serves. `run_redis` runs the Redis commands of an admin call."""
     kv = KvService(gateway)
     return Handlers(
         error_status=error_status_of,
