@@ -181,9 +181,7 @@ class BackupArchive:
         self._write(MANIFEST, manifest.encode())
 
     def _require_unchanged(self, manifest: BackupManifest) -> None:
-        """Raises `ArchiveError` if the stored manifest differs from `manifest`, which means that another save is
-        writing this backup.
-        """
+        """Raises `ArchiveError` if another save has changed the stored manifest."""
         if self.manifest() != manifest:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
@@ -249,10 +247,7 @@ class BackupArchive:
             raise Corruption(f"{path}: {error.message}") from error
 
     def _read_part(self, part: BackupPart) -> bytes:
-        """Returns the content of one of the backup's data files.
-
-        Raises: `Corruption` if it is missing or fails the SHA-256 in the manifest.
-        """
+        """Returns the content of a part. Raises: `Corruption` if it is missing or fails its checksum."""
         data = self._read(part.file)
         if sha256(data).hexdigest() != part.sha256:
             raise Corruption(f"{self.url}/{part.file} fails its checksum ({len(data)} of {part.stored_bytes} bytes)")
@@ -261,10 +256,7 @@ class BackupArchive:
     # --- Files --------------------------------------------------------------------------------------------------------
 
     def _read(self, file: str) -> bytes:
-        """Returns the content of the file with this name in the backup.
-
-        Raises: `Corruption` if it is missing, `ArchiveError`.
-        """
+        """Returns the content of one of the backup's files. Raises: `Corruption` if it is missing."""
         with _as_archive_error(f"{self.url}/{file}"):
             try:
                 return bytes(self._files.cat_file(f"{self._directory}/{file}"))
@@ -272,7 +264,7 @@ class BackupArchive:
                 raise Corruption(f"{self.url}/{file} is missing") from None
 
     def _write(self, file: str, data: bytes) -> None:
-        """Atomically and durably writes `data` as the file with this name in the backup. Raises: `ArchiveError`."""
+        """Writes one of the backup's files atomically and durably."""
         with _as_archive_error(f"{self.url}/{file}"):
             if isinstance(self._files, LocalFileSystem):
                 _write_durably(Path(self._directory, file), data)
@@ -281,10 +273,7 @@ class BackupArchive:
 
 
 def _exists(files: AbstractFileSystem, path: str) -> bool:
-    """Returns whether `path` exists in the file system `files`.
-
-    Raises: `OSError` if a local path cannot be examined. fsspec's own check would report such a path as absent.
-    """
+    """Returns whether `path` exists. Unlike fsspec, it raises `OSError` if a local path cannot be examined."""
     if not isinstance(files, LocalFileSystem):
         return bool(files.exists(path))
     with suppress(FileNotFoundError, NotADirectoryError):
@@ -294,9 +283,7 @@ def _exists(files: AbstractFileSystem, path: str) -> bool:
 
 
 def _may_exist(files: AbstractFileSystem, path: str) -> bool:
-    """Returns whether `path` exists in the file system `files`. It also returns True if this user lacks the permission
-    to find out.
-    """
+    """Like `_exists`, but returns True if this user lacks the permission to find out."""
     try:
         return _exists(files, path)
     except PermissionError:
@@ -320,10 +307,7 @@ def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBloc
 
 
 def _write_durably(path: Path, data: bytes) -> None:
-    """Writes a local file atomically and durably.
-
-    Object stores do this themselves, but fsspec does not for a directory.
-    """
+    """Writes a local file atomically and durably, as object stores do and fsspec does not."""
     created = [directory for directory in path.parents if not directory.exists()]
     for directory in reversed(created):
         directory.mkdir(mode=0o700, exist_ok=True)

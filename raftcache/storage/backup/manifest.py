@@ -24,9 +24,7 @@ RECOVERED = 0
 
 @dataclass(slots=True, frozen=True)
 class BackupPart:
-    """The manifest's entry for one part file, which holds whole blocks of a shard's stream: name, checksum, sizes and
-    record count.
-    """
+    """The manifest's entry for one part file, which holds whole blocks of a shard's stream."""
 
     file: str
     sha256: str
@@ -37,10 +35,7 @@ class BackupPart:
 
 @dataclass(slots=True, frozen=True)
 class BackupSource:
-    """Identifies the temporary copy on a node from which a shard is saved.
-
-    An interrupted save can resume only from the same copy.
-    """
+    """The temporary copy on a node from which a shard is saved. An interrupted save can resume only from it."""
 
     node: int
     copy: int
@@ -50,9 +45,7 @@ class BackupSource:
 
 @dataclass(slots=True, frozen=True)
 class SavedShard:
-    """The backup manifest's entry for one shard: the description of its state, the node's temporary copy that it is
-    read from, the data files stored so far, and whether these are all.
-    """
+    """The manifest's entry for one shard, with the parts that are stored so far."""
 
     head: BackupShardHeader
     source: BackupSource
@@ -62,9 +55,7 @@ class SavedShard:
 
 @dataclass(slots=True, frozen=True)
 class SavedAuth:
-    """The backup manifest's entry for the file with the users, roles and tokens: its name and checksum, whether access
-    control was on, and how many of each there are. It holds no hash of a secret.
-    """
+    """The manifest's entry for the file of users, roles and tokens. It holds no hash of a secret."""
 
     file: str
     sha256: str
@@ -111,10 +102,7 @@ class BackupManifest:
 
     @property
     def window_ms(self) -> int:
-        """The milliseconds from the start of the backup until its last shard was copied.
-
-        Each shard's state lies within this window.
-        """
+        """The time from the start of the backup until its last shard was copied. Each shard's state lies within it."""
         return max([0, *[shard.source.taken_ms - self.started_ms for shard in self.shards.values()]])
 
     @property

@@ -37,11 +37,7 @@ class BackupCopy:
     """
 
     def __init__(self, directory: str) -> None:
-        """Creates an unnamed temporary file in `directory`, which will hold a copy of a replica's database for a
-        backup.
-
-        Raises: `OSError`.
-        """
+        """Creates an unnamed temporary file in `directory`. Raises: `OSError`."""
         self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open until `close`
         self._child: ChildProcess | None = None
         self._offset = 0

@@ -47,10 +47,7 @@ Columns = tuple[list[bytes], list[bytes]]
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class BackupShardHeader:
-    """The first block of a shard's backup stream.
-
-    It describes the saved state: slots, log index, counts, hash and namespaces.
-    """
+    """The first block of a shard's backup stream, which describes the saved state."""
 
     shard: int
     ranges: list[list[int]]
@@ -60,10 +57,7 @@ class BackupShardHeader:
     records: int
     state_hash: int
     day_offset_ms: int
-    """The wall-clock time minus the shard time, in milliseconds.
-
-    It converts the records' expiries to wall-clock times.
-    """
+    """The wall-clock time minus the shard time. It converts the records' expiries to wall-clock times."""
     namespaces_epoch: int
     namespaces: list[Namespace]
     page_records: int = 0
@@ -79,10 +73,7 @@ class BackupShardHeader:
 
     @staticmethod
     def of(records: Records) -> "BackupShardHeader":
-        """Builds the description of a shard for its backup, from the metadata in its stored `records`.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Builds the header from the metadata in a shard's `records`. Raises: `Corruption`, `UnsupportedVersion`."""
         state, ownership, inventory = AppliedState.load(records), SlotOwnership.load(records), ShardUsage.load(records)
         state.check_metadata(records)
         namespaces = NamespaceTable({})
@@ -137,8 +128,7 @@ class BackupBlock:
 
 
 def pack(records: Records) -> Iterator[bytes]:
-    """Yields a shard's stored keys in the backup format, as compressed blocks: a header, the verified records, and an
-    end block.
+    """Yields the blocks of a shard's backup stream.
 
     Raises: `Corruption` if the state is damaged, at the latest in place of the end block.
     """
@@ -158,9 +148,7 @@ def pack(records: Records) -> Iterator[bytes]:
 
 
 def _columns_of(records: Records) -> Iterator[Columns]:
-    """Yields all stored key records in batches of about `BLOCK_BYTES`, each as a list of keys and a list of their
-    records.
-    """
+    """Yields all records of the data table, in batches of about `BLOCK_BYTES`."""
     keys, values, size = [], [], 0
     for key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
         keys.append(key)
