@@ -27,10 +27,7 @@ class TaskCancelled(Exception):
 
 
 class BackgroundTask:
-    """The handle of one piece of background work.
-
-    The event loop uses it to cancel the work, and the work uses it to notice that.
-    """
+    """The handle by which the event loop cancels background work, and by which the work notices that."""
 
     def __init__(self) -> None:
         self._cancelled = threading.Event()
@@ -57,20 +54,15 @@ class BackgroundTask:
     # --- Called by the event loop and the runner ----------------------------------------------------------------------
 
     def cancel(self) -> bool:
-        """Cancels the task, and blocks until its work has stopped, which may take one write, sync or removal.
-
-        Returns False if it is too late, because the task's completion callback has already run on the event loop.
+        """Cancels the task, and blocks until its work has stopped, which may take one write, sync or removal. Returns
+        False if its continuation has already run.
         """
         self._cancelled.set()
         self._ended.wait()
         return not self.delivered
 
     def run(self, work: "TaskFunction", post: Post) -> None:
-        """Runs `work` in the calling thread.
-
-        It then uses `post`, which schedules a callback on the event loop, to run the callback that `work` returned or
-        to raise its exception there, unless the task was cancelled.
-        """
+        """Runs `work` in the calling thread, and posts its continuation or its exception to the event loop."""
         failure: BaseException | None = None
         continuation: Continuation | None = None
         try:
@@ -104,10 +96,7 @@ class BackgroundRunner(Protocol):
     """Starts background tasks: in threads in production, and inline in the simulator."""
 
     def start(self, name: str, work: TaskFunction) -> BackgroundTask:
-        """Starts `work` in the background under `name`, and returns the handle that cancels it.
-
-        The callback that `work` returns then runs on the event loop.
-        """
+        """Starts `work` in the background under `name`, and returns the handle that cancels it."""
 
 
 class ThreadRunner:
@@ -120,20 +109,13 @@ class ThreadRunner:
         self._post = post
 
     def start(self, name: str, work: TaskFunction) -> BackgroundTask:
-        """Runs `work` in a new daemon thread called `name`, and returns the handle that cancels it.
-
-        The callback that `work` returns then runs on the event loop.
-        """
         task = BackgroundTask()
         threading.Thread(target=task.run, args=(work, self._post), name=name, daemon=True).start()
         return task
 
 
 class BackgroundTasks:
-    """The running background tasks of one owner, which can cancel all of them at once.
-
-    Use it only on the event loop.
-    """
+    """The running tasks of one owner, which can cancel all of them at once. Use it only on the event loop."""
 
     def __init__(self, background: BackgroundRunner, post: Post) -> None:
         self.post = post
@@ -142,10 +124,7 @@ class BackgroundTasks:
         """Each running task, with the callback that `cancel_all` posts in place of its continuation."""
 
     def start(self, name: str, work: TaskFunction, cancelled: Continuation) -> BackgroundTask:
-        """Runs `work` in the background, and then the callback that it returns on the event loop.
-
-        If `cancel_all` comes first, the callback `cancelled` runs instead.
-        """
+        """Starts `work`. If `cancel_all` comes first, `cancelled` runs in place of its continuation."""
 
         def tracked(task: BackgroundTask) -> Continuation:
             continuation = work(task)

@@ -36,10 +36,7 @@ class DiskFile(Protocol):
     """An open file with unbuffered positional reads and writes. Offsets and sizes are in bytes."""
 
     def pwrite(self, data: Buffer, offset: int) -> None:
-        """Writes all of `data` at `offset`, or raises `OSError`.
-
-        After an error any part of it may have been written.
-        """
+        """Writes all of `data` at `offset`. After an `OSError`, any part of it may have been written."""
 
     def pread(self, length: int, offset: int) -> bytes:
         """Reads `length` bytes at `offset`. It returns fewer only at the end of the file."""
@@ -65,9 +62,7 @@ class DiskFile(Protocol):
         """Sets the file's size to `size` bytes, and drops any data beyond that."""
 
     def allocate(self, size: int) -> None:
-        """Reserves disk space, so that writes below `size` cannot fail with ENOSPC. The file grows to at least that
-        size.
-        """
+        """Grows the file to at least `size`, and reserves space, so that writes below it cannot fail with ENOSPC."""
 
     def drop_cache(self, end: int = 0) -> None:
         """Drops the file's clean pages from the page cache, so that the next read comes from the disk.
@@ -132,7 +127,6 @@ class OsFile:
         self._descriptor = descriptor
 
     def pwrite(self, data: Buffer, offset: int) -> None:
-        """Writes all of `data` at `offset` without a sync, and continues after a short write. Raises: `OSError`."""
         written = os.pwrite(self._descriptor, data, offset)
         if written == len(data):
             return
@@ -145,10 +139,6 @@ class OsFile:
             rest = rest[written:]
 
     def pread(self, length: int, offset: int) -> bytes:
-        """Reads `length` bytes at `offset`, and continues after a short read.
-
-        It returns fewer only at the end of the file.
-        """
         data = os.pread(self._descriptor, length, offset)
         if len(data) == length or not data:
             return data
@@ -164,10 +154,7 @@ class OsFile:
         return b"".join(parts)
 
     def pread_uncached(self, length: int, offset: int) -> bytes:
-        """Reads up to `length` bytes at `offset` with O_DIRECT. Both must be multiples of 4096.
-
-        On a file system without O_DIRECT it reads the page cache.
-        """
+        """Uses O_DIRECT. On a file system without that, it reads the page cache."""
         flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
         try:
             fcntl.fcntl(self._descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
@@ -182,31 +169,21 @@ class OsFile:
         return self.pread(length, offset)
 
     def fdatasync(self) -> None:
-        """Makes the file's data and size durable. After an `OSError` the call must not be retried."""
         os.fdatasync(self._descriptor)
 
     def size(self) -> int:
-        """Returns the file's size in bytes."""
         return os.fstat(self._descriptor).st_size
 
     def truncate(self, size: int) -> None:
-        """Sets the file's size to `size` bytes, and drops any data beyond that."""
         os.ftruncate(self._descriptor, size)
 
     def allocate(self, size: int) -> None:
-        """Reserves disk space for the first `size` bytes of the file, so that writes there cannot fail on a full
-        disk.
-        """
         os.posix_fallocate(self._descriptor, 0, size)
 
     def drop_cache(self, end: int = 0) -> None:
-        """Drops the file's clean pages below the offset `end` (all if it is 0) from the page cache, so that the next
-        read comes from the disk.
-        """
         os.posix_fadvise(self._descriptor, 0, end, os.POSIX_FADV_DONTNEED)
 
     def lock(self) -> bool:
-        """Tries to take an exclusive `flock` on the file without waiting, and returns whether it did."""
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -225,36 +202,28 @@ class OsDisk:
     __slots__ = ()
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
-        """Opens the file at `path` for reading and writing.
-
-        With `create`, a missing file is created, accessible only to its owner.
-        """
+        """A new file is accessible only to its owner."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         # 0o600: the log holds the users' data.
         return OsFile(path, os.open(path, flags, 0o600))
 
     def rename(self, source: str, target: str) -> None:
-        """Renames `source` to `target` atomically, and replaces `target` if it exists."""
         os.rename(source, target)
 
     def unlink(self, path: str) -> None:
-        """Deletes the file at `path`, without syncing its directory."""
         os.unlink(path)
 
     def mkdir(self, path: str) -> None:
-        """Creates the directory `path`, accessible only to its owner. Its parent must exist."""
+        """The directory is accessible only to its owner."""
         os.mkdir(path, 0o700)
 
     def rmdir(self, path: str) -> None:
-        """Deletes the empty directory at `path`."""
         os.rmdir(path)
 
     def listdir(self, path: str) -> list[str]:
-        """Returns the sorted names in the directory `path`."""
         return sorted(os.listdir(path))
 
     def fsync_directory(self, path: str) -> None:
-        """Makes all creations, renames and deletions of names in the directory `path` durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
@@ -262,11 +231,10 @@ class OsDisk:
             os.close(descriptor)
 
     def exists(self, path: str) -> bool:
-        """Returns whether there is anything at `path`, even a broken symbolic link."""
+        """Even a broken symbolic link exists."""
         return os.path.lexists(path)
 
     def free_bytes(self, path: str) -> int:
-        """Returns the bytes that an unprivileged process may still write on the file system of `path`."""
         usage = os.statvfs(path)
         return usage.f_bavail * usage.f_frsize
 

@@ -5,9 +5,7 @@ from raftcache.ids import ClusterId, NodeId
 
 
 def check_format(path: str, found: int, supported: int) -> None:
-    """Raises `UnsupportedVersion` if the format version `found` in the file at `path` is newer than the `supported`
-    one.
-    """
+    """Raises `UnsupportedVersion` if the format `found` in the file at `path` is newer than `supported`."""
     if found > supported:
         raise UnsupportedVersion(
             f"{path} has format {found}, this release reads up to {supported}: start the newer release again",

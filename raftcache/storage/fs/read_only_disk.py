@@ -24,19 +24,15 @@ class ReadOnlyDisk(OsDisk):
         return OsFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def rename(self, source: str, target: str) -> None:
-        """Refuses to rename a file, by raising `OSError` (read-only file system)."""
         raise _refusal(source)
 
     def unlink(self, path: str) -> None:
-        """Refuses to delete a file, by raising `OSError` (read-only file system)."""
         raise _refusal(path)
 
     def mkdir(self, path: str) -> None:
-        """Refuses to create a directory, by raising `OSError` (read-only file system)."""
         raise _refusal(path)
 
     def rmdir(self, path: str) -> None:
-        """Refuses to delete a directory, by raising `OSError` (read-only file system)."""
         raise _refusal(path)
 
 

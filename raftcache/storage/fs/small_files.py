@@ -13,9 +13,7 @@ RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class SmallFiles:
-    """Remembers the expected content of a data directory's small files, such as its identity, to detect and repair
-    damage.
-    """
+    """The expected content of a data directory's small files, such as its identity."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
