@@ -88,9 +88,7 @@ class DamagedFile:
             os.close(self._descriptor)
 
     def walk(self, root: TreeRoot) -> Iterator[Record | None]:
-        """Yields the intact records that can be reached from `root`, ascending, and None wherever some may be
-        missing.
-        """
+        """Yields the intact records below `root`, ascending, and None wherever some may be missing."""
         self._reached = bytearray(self._page_count)
         if root.meta is None:
             yield None  # The search may have found only the last part of the tree.

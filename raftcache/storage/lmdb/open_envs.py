@@ -32,22 +32,15 @@ class OpenEnvironments:
     """Tracks a node's open LMDB environments, and closes idle ones to limit the use of file descriptors."""
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
-        """Creates a tracker that keeps at most `open_max` LMDB environments (one database per replica) open, by closing
-        idle ones.
-
-        Only those that are being copied, or wait for a checkpoint, may exceed the limit.
-
-        `on_many` is called once, as soon as more than `KEPT_OPEN` environments are open.
+        """Only environments that are being copied, or wait for a checkpoint, may exceed `open_max`. `on_many` is called
+        once, as soon as more than `KEPT_OPEN` are open.
         """
         self._on_many = on_many
         self._open_max = open_max
         self._queue: dict[Suspendable, None] = {}
 
     def add(self, state: Suspendable) -> None:
-        """Registers an LMDB environment that has opened its files.
-
-        At the limit, an idle one is first closed until its next use.
-        """
+        """Registers an environment that has opened its files. At the limit, it first suspends an idle one."""
         if len(self._queue) >= self._open_max:
             self.suspend_one()
         self._queue[state] = None
@@ -56,9 +49,7 @@ class OpenEnvironments:
             self._on_many = None
 
     def suspend_one(self) -> None:
-        """Closes an LMDB environment that was not used recently until its next use, to free file descriptors for one
-        more.
-        """
+        """Suspends an environment that was not used recently, to make room for one more."""
         count = len(self._queue)
         # In the second round none has been used since.
         self._suspend(down_to=min(count, self._open_max) - 1, looks=2 * count)
@@ -68,17 +59,11 @@ class OpenEnvironments:
         self._queue.pop(state, None)
 
     def sweep(self) -> None:
-        """Closes a few idle LMDB environments until their next use, if more than `KEPT_OPEN` are open.
-
-        Call it a few times a second.
-        """
+        """Suspends a few idle environments if more than `KEPT_OPEN` are open. Call it a few times a second."""
         self._suspend(down_to=KEPT_OPEN, looks=SWEEP_STATES)
 
     def _suspend(self, *, down_to: int, looks: int) -> None:
-        """Closes idle LMDB environments until only `down_to` are open, or it has examined `looks` of them.
-
-        One that was used recently moves to the back of the queue instead.
-        """
+        """Suspends idle environments until only `down_to` are open, or it has examined `looks` of them."""
         for _ in range(looks):
             if len(self._queue) <= down_to:
                 return

@@ -181,21 +181,17 @@ class CommitReader:
         os.close(self._descriptor)
 
     def get(self, key: bytes) -> bytes | None:
-        """Returns the value under `key`, or None."""
         for _, value in self.scan(key, key + b"\0"):
             return value
         return None
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Always raises `AssertionError`, because a finished commit cannot be changed."""
         raise AssertionError("a finished commit is not written to")
 
     def delete(self, key: bytes) -> bool:
-        """Always raises `AssertionError`, because a finished commit cannot be changed."""
         raise AssertionError("a finished commit is not written to")
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """Returns the first `most` keys in `[lo, hi)`, ascending."""
         return [key for key, _ in islice(self.scan(lo, hi), most)]
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
@@ -396,7 +392,5 @@ def _u64(page: bytes, at: int) -> int:
 
 
 def _node(page: bytes, offset: int) -> tuple[int, int, int]:
-    """Returns the value size, the flags and the key size from the header of the record at `offset` in an LMDB page.
-    LMDB calls such a record a node.
-    """
+    """Returns the value size, the flags and the key size of the node at `offset`."""
     return _u32(page, offset), _u16(page, offset + 4), _u16(page, offset + 6)

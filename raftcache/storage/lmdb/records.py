@@ -104,10 +104,7 @@ class _Suspended:
 
 
 class LmdbRecords:
-    """The ordered key-value store that holds one replica's state, in an LMDB environment.
-
-    Only the thread that opened it may use it.
-    """
+    """One replica's `Records` in an LMDB environment. Only the thread that opened it may use it."""
 
     def __init__(self, directory: Path, config: LmdbConfig) -> None:
         """Opens or creates the environment in `directory`, and begins its write transaction. Raises: `StateLost`."""
@@ -128,11 +125,7 @@ class LmdbRecords:
         self._replaced_bytes = 0
 
     def _open(self) -> None:
-        """Opens the LMDB environment without syncing, begins its write transaction, and registers it with the node's
-        limit on open environments.
-
-        Raises: `StateLost`.
-        """
+        """Opens and registers the environment, and begins its write transaction. Raises: `StateLost`."""
         directory, config = self.directory, self._config
         try:
             path = directory / DATA_FILE
@@ -163,17 +156,14 @@ class LmdbRecords:
             config.open_states.add(self)
 
     def _use(self) -> lmdb.Transaction[bytes]:
-        """Returns the write transaction, after reopening the environment if it was closed for being idle."""
+        """Returns the write transaction, after reopening the environment if it is suspended."""
         self._used = True
         if self._suspended is not None:
             self._resume(self._suspended)
         return self._transaction
 
     def _resume(self, suspended: _Suspended) -> None:
-        """Reopens an LMDB environment that was closed for being idle.
-
-        Raises: `StateLost` if that fails, or if it is not at the commit that `suspended` recorded at the close.
-        """
+        """Reopens the suspended environment. Raises: `StateLost` if that fails, or if it is at another commit."""
         if suspended.lost is None:
             try:
                 self._open()
@@ -197,10 +187,6 @@ class LmdbRecords:
         raise suspended.lost
 
     def suspend_if_idle(self) -> bool:
-        """Closes the environment's files as `suspend` does, unless it was used since the last call.
-
-        Returns whether they are closed.
-        """
         used, self._used = self._used, False
         if not used:
             self.suspend()
@@ -354,10 +340,7 @@ class LmdbRecords:
             self._fail("info", error)
 
     def live_bytes(self) -> int:
-        """Returns the bytes of the pages that currently hold records.
-
-        Free pages and LMDB's list of them are not counted.
-        """
+        """Returns the bytes of the pages that hold records, without free pages and the free list."""
         if self._suspended is not None:
             return self._suspended.live_bytes
         try:
@@ -384,9 +367,7 @@ class LmdbRecords:
             self._config.open_states.remove(self)
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
-        """Raises `StateLost` for the LMDB `error` during `action`, so that the replica discards its database and
-        rebuilds it.
-        """
+        """Raises `StateLost` for the LMDB `error` during `action`."""
         raise _state_lost_error(self.directory, action, error) from error
 
 
@@ -406,9 +387,7 @@ class LmdbPin:
         self._owner = owner
 
     def attach(self, environment: lmdb.Environment) -> None:
-        """Begins the read transaction that pins this commit. It is called when the pin is created and whenever
-        `environment` is reopened, and this commit must be the last one there.
-        """
+        """Begins the read transaction, also after each reopening. This commit must be the last in `environment`."""
         self._environment = environment
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
@@ -418,9 +397,7 @@ class LmdbPin:
         self.holders += 1
 
     def release(self) -> None:
-        """Drops one reference to the pinned commit. Dropping the last lets LMDB reuse its pages, and further calls do
-        nothing.
-        """
+        """Drops one reference. The last lets LMDB reuse the commit's pages, and further calls do nothing."""
         if self.holders == 1:
             self._owner._pins.remove(self)
             with suppress(lmdb.Error):
@@ -491,10 +468,7 @@ def _has_address_space(size_bytes: int) -> bool:
 
 
 def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-    """Yields `(key, value)` for the keys in `[lo, hi)` of an LMDB transaction, ascending.
-
-    A `hi` of None means no upper bound.
-    """
+    """Yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound."""
     with transaction.cursor() as cursor:
         if not (cursor.set_range(lo) if lo else cursor.first()):
             return
@@ -505,9 +479,7 @@ def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> 
 
 
 def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int) -> list[bytes]:
-    """Returns the first `most` keys in `[lo, hi)` of an LMDB transaction, ascending and without reading their
-    values.
-    """
+    """Returns the first `most` keys in `[lo, hi)`, ascending, without reading their values."""
     with transaction.cursor() as cursor:
         # Reading a few keys too many in C is faster than testing each key in Python.
         keys = list(islice(cursor.iternext(keys=True, values=False), most)) if cursor.set_range(lo) else []

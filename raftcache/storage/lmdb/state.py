@@ -35,12 +35,7 @@ def lmdb_state_store(
     config: StateConfig | None = None,
     disk: Disk | None = None,
 ) -> StateStore:
-    """Returns the `StateStore` that manages a replica's LMDB database and its snapshots in `directory`.
-
-    `post` must schedule a callback on the event loop from any thread; background work reports through it.
-
-    Tests may pass a `disk`, which must use real paths.
-    """
+    """Returns the `StateStore` of the replica in `directory`. Tests may pass a `disk`, which must use real paths."""
     return StateStore(
         directory,
         disk=disk or OsDisk(),
@@ -53,7 +48,7 @@ def lmdb_state_store(
 
 
 class LmdbEngine:
-    """The `StateEngine` of production, which keeps the database that a replica serves from in an LMDB environment."""
+    """The `StateEngine` of production, on an LMDB environment."""
 
     def __init__(self, config: LmdbConfig) -> None:
         self.format = FORMAT
@@ -61,10 +56,6 @@ class LmdbEngine:
         self._records: LmdbRecords | None = None
 
     def open(self, directory: str, root: bytes | None) -> Records:
-        """Opens the LMDB environment in `directory` at the verified commit with the meta page `root`, and returns it.
-
-        With a `root` of None it creates an empty one. Raises: `StateLost`, `OSError`.
-        """
         self.close()
         if root is not None:
             descriptor = os.open(f"{directory}/{DATA_FILE}", os.O_WRONLY | os.O_CLOEXEC)
@@ -76,46 +67,32 @@ class LmdbEngine:
         return self._records
 
     def flush(self) -> None:
-        """Commits the writes to the LMDB environment, without a sync. Raises: `StateLost`."""
         self._require_open().flush()
 
     def pin(self) -> LmdbPin:
-        """Keeps LMDB from reusing the pages of its last commit until the result is released.
-
-        Raises: `StateLost`, `OSError`.
-        """
         return self._require_open().pin()
 
     def close(self) -> None:
-        """Closes the LMDB environment, if it is open, and drops the writes since the last commit."""
         records, self._records = self._records, None
         if records is not None:
             records.close()
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes of the LMDB pages that hold records, and the configured limit for them, or 0 for none."""
         # Free pages do not count. They are reused, so deleting keys frees space at once.
         return self._require_open().live_bytes(), self._config.shard_bytes_max
 
     def replaced_bytes(self) -> int:
-        """Returns the total bytes of the pages that commits have replaced or deleted since `open`."""
         return self._require_open().replaced_bytes()
 
     def unused_bytes(self) -> int:
-        """Returns the bytes of the pages in the LMDB file that hold no records, whether they are pinned or not."""
         records = self._require_open()
         return records.used_bytes() - records.live_bytes()
 
     def is_fragmented(self) -> bool:
-        """Returns whether the LMDB file has far more unused pages than checkpoints keep pinned, so that replacing it by
-        a copy pays.
-        """
+        """Returns whether the file has far more unused pages than checkpoints keep pinned."""
         return self.unused_bytes() >= self._config.waste_bytes_min + 2 * self._require_open().live_bytes()
 
     def wants_to_close(self) -> bool:
-        """Returns whether the idle environment should be closed to save file descriptors, once it has a checkpoint of
-        its last commit.
-        """
         return self._require_open().wants_to_close
 
     def needs_to_grow(self) -> bool:
@@ -136,19 +113,12 @@ class SubprocessVerifier:
     """The `StateVerifier` of production. It verifies a large LMDB file in a child process, to spare the event loop."""
 
     def is_quick(self, root: bytes) -> bool:
-        """Returns whether the commit with the meta page `root` is small enough to be verified on the event loop."""
         meta = MetaPage(root)
         # The free pages are not read, but each is counted.
         return meta.used_bytes + meta.page_count * 64 <= QUICK_BYTES_MAX
 
     def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
-        """Checks every page and record of the commit with the meta page `root` in the LMDB file at `path`.
-
-        Returns the description of that commit. A `root` of None means the newest commit in the file. Cancelling `task`
-        kills the child process.
-
-        Raises: `Corruption` if the commit is damaged; `Unavailable` if the check could not run; `TaskCancelled`.
-        """
+        """Cancelling `task` kills the child process. A check that could not run raises `Unavailable`."""
         try:
             with closing(CommitReader(path, root)) as reader:
                 root = reader.meta.root
