@@ -17,9 +17,7 @@ DIGEST_BYTES = 16
 
 
 class BlockDigest:
-    """Computes the digest of a file incrementally: a SHA-256 over the CRC32C of each MiB. The pieces may have any
-    size.
-    """
+    """Computes the digest of a file incrementally, from pieces of any size."""
 
     def __init__(self) -> None:
         self.size = 0

@@ -32,19 +32,13 @@ class PinnedCommit(Protocol):
 
     @property
     def root(self) -> bytes:
-        """The opaque bytes with which the storage engine finds this commit in its file, even after later commits. For
-        LMDB they are the commit's meta page.
-        """
+        """The opaque bytes by which the engine finds this commit, even after later ones. LMDB uses its meta page."""
 
     def retain(self) -> None:
         """Keeps the commit pinned until one more call of `release`. Raises: `StateLost`."""
 
     def release(self) -> None:
-        """Drops one reference to the pinned commit, which pinning or `retain` has taken. After the last is dropped, the
-        engine may overwrite the commit's pages.
-
-        It does nothing if the database has been closed.
-        """
+        """Drops the reference that pinning or `retain` has taken. It does nothing if the database is closed."""
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
         """Passes a database file that holds only this commit to `write`, piece by piece.
@@ -102,9 +96,7 @@ class StateEngine(Protocol):
         """Closes the database, if it is open, without a commit or a sync. That releases all pinned commits."""
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes of the pages that hold records, and the configured limit for them, which is 0 if there is
-        none. Raises: `StateLost`.
-        """
+        """Returns the bytes of the pages that hold records, and their limit or 0 for none. Raises: `StateLost`."""
         ...
 
     def replaced_bytes(self) -> int:
@@ -136,10 +128,7 @@ class StateEngine(Protocol):
         ...
 
     def grow(self) -> None:
-        """Raises the database's size limit, which is possible only while no commit but the last one is pinned.
-
-        Otherwise it does nothing.
-        """
+        """Raises the database's size limit. It does nothing while a commit before the last one is pinned."""
 
 
 def verify_records(records: Records, *, format: str, root: bytes) -> Checkpoint:

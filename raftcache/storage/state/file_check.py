@@ -49,8 +49,6 @@ class FileCheck:
 
 
 def _differs(file: DiskFile, size: int, offset: int) -> bool:
-    """Returns whether the disk differs from the page cache in these bytes of `file`, and nobody wrote them
-    meanwhile.
-    """
+    """Returns whether these bytes differ between the disk and the page cache, and nobody wrote them meanwhile."""
     cached = file.pread(size, offset)
     return cached != file.pread_uncached(size, offset) and cached == file.pread(size, offset)

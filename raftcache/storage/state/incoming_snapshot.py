@@ -49,9 +49,8 @@ class IncomingSnapshotFile:
         complete: CompleteSnapshot,
         discard: Continuation,
     ) -> None:
-        """Prepares to write the snapshot that was announced with `meta`, `size` and `digest` into `draft`.
-
-        The snapshot must have the file format `format`. In the end, either `complete` or `discard` is called.
+        """`meta`, `size` and `digest` are as announced, and `format` is the one that the snapshot must have. In the
+        end, either `complete` or `discard` is called.
         """
         self._draft = draft
         self._meta = meta
@@ -65,9 +64,7 @@ class IncomingSnapshotFile:
         self._syncing: BackgroundTask | None = None
         self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
-        """The failed syncs of the file. They must be remembered, because the next sync would succeed without
-        the data.
-        """
+        """The failed syncs, which are remembered because the next sync would succeed without the data."""
 
     def add(self, chunk: bytes) -> None:
         """Writes the next chunk of the snapshot.
@@ -84,10 +81,7 @@ class IncomingSnapshotFile:
         self._maybe_sync()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Returns whether the sender should pause because too many bytes are not synced yet.
-
-        If so, `resume` is called when it may go on.
-        """
+        """Returns whether the sender should wait for a sync. If so, `resume` is called when it may go on."""
         if self._draft.unsynced < UNSYNCED_BYTES_MAX:
             return False
         self._resume = resume
@@ -140,19 +134,13 @@ class IncomingSnapshotFile:
             )
 
     def _maybe_sync(self) -> None:
-        """Starts a background sync of the arriving snapshot if `SYNC_EVERY_BYTES` are unsynced and none is running.
-
-        Syncing in pieces keeps the WAL's own syncs from queueing behind the whole snapshot.
-        """
+        """Starts a background sync if `SYNC_EVERY_BYTES` are unsynced and none is running."""
         if self._open and self._draft.unsynced >= SYNC_EVERY_BYTES and self._syncing is None:
             self._draft.unsynced = 0
             self._syncing = self._tasks.start("incoming sync", self._sync, do_nothing)
 
     def _sync(self, task: BackgroundTask) -> Continuation:
-        """Syncs the snapshot's bytes received so far, as a background task, and remembers a failure for later.
-
-        Returns the callback to run on the event loop afterwards.
-        """
+        """Syncs the bytes received so far in the background, and remembers a failure."""
         try:
             self._draft.sync()
         except SyncFailed as error:
@@ -160,9 +148,7 @@ class IncomingSnapshotFile:
         return self._on_synced
 
     def _on_synced(self) -> None:
-        """Handles the end of a background sync of the arriving snapshot: it starts the next one if that is due, and
-        lets a paused sender continue.
-        """
+        """Starts the next sync if it is due, and lets a paused sender continue."""
         self._syncing = None
         self._maybe_sync()
         resume, self._resume = self._resume, do_nothing

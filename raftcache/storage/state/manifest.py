@@ -92,14 +92,12 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class CheckpointManifest(msgspec.Struct, frozen=True):
-    """The content of the file that names a replica's checkpoint, which is the state to start from after a crash."""
+    """The content of `checkpoint.json`."""
 
     generation: int
     """The number of the database that holds the checkpoint. It rises whenever a snapshot replaces the database."""
     sequence: int
-    """A number that rises with each manifest that is written. Of two copies, the one with the higher number
-    is newer.
-    """
+    """A number that rises with each manifest that is written."""
     checkpoint: Checkpoint
     refused: str = ""
     """Why the replica must not use this state although its files may be intact, or "" if it may."""
@@ -175,23 +173,18 @@ class ManifestWriter:
 
 
 def manifest_paths(directory: str) -> tuple[str, str]:
-    """Returns the paths of the two copies of the file that names the checkpoint of the replica in `directory`."""
+    """Returns the paths of both copies of the manifest in `directory`."""
     return f"{directory}/{MANIFEST_FILE}", f"{directory}/{MANIFEST_FILE}{MIRROR}"
 
 
 def read_manifest(disk: Disk, directory: str) -> tuple[CheckpointManifest | None, list[str]]:
-    """Reads both copies of the file that names the checkpoint of the replica in `directory`, and changes nothing.
-
-    Returns the newest intact manifest, or None if there is none, and the paths of the damaged copies.
-
-    Raises: `OSError`.
-    """
+    """Returns the newest intact manifest or None, and the paths of the damaged copies. Raises: `OSError`."""
     intact, damaged = read_copies(disk, f"{directory}/{MANIFEST_FILE}", CheckpointManifest)
     return max(intact, key=lambda each: (each.generation, each.sequence), default=None), damaged
 
 
 def write_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> None:
-    """Durably replaces both copies of the file that names the checkpoint of the replica in `directory`.
+    """Durably replaces both copies of the manifest.
 
     Raises: `OSError`, after which each copy is the old or the new one; `SyncFailed`.
     """
@@ -248,10 +241,7 @@ def fatal_on_error(path: str) -> Iterator[None]:
 
 
 def _replace(disk: Disk, directory: str, path: str, content: bytes) -> None:
-    """Replaces the file `path` in `directory` by `content`, atomically and durably.
-
-    Unlike `write_file_atomically`, it tells a failed sync from other errors. Raises: `OSError`, `SyncFailed`.
-    """
+    """Like `write_file_atomically`, but a failed sync raises `SyncFailed` instead of `OSError`."""
     with closing(disk.open(f"{path}.tmp", create=True)) as file:
         file.truncate(0)
         file.pwrite(content, 0)

@@ -26,9 +26,7 @@ CHUNK_BYTES = 512 << 10
 """The size of one chunk of a snapshot. Each costs a hop to a thread, and about 0.5 ms of the event loop."""
 
 SYNC_EVERY_BYTES = 8 << 20
-"""A large file is synced after each this many bytes, so the WAL's fdatasync waits behind it for at most 80 ms at 100
-MB/s.
-"""
+"""The bytes between two syncs of a large file. The WAL's fdatasync waits behind them for up to 80 ms at 100 MB/s."""
 
 HEADER_BYTES_MAX = 64 << 10
 """The largest snapshot header that is accepted from a peer. A real one has about 500 bytes."""
@@ -208,10 +206,7 @@ class SnapshotStreamParser:
         return bytes(self._front[end:])
 
     def complete(self) -> Checkpoint:
-        """Returns the header of a received snapshot, once its last chunk has been fed.
-
-        Raises: `Corruption` if bytes are missing.
-        """
+        """Returns the header after the last chunk. Raises: `Corruption` if bytes are missing."""
         if self._header is None or self._seen != self._size:
             raise Corruption(f"an incoming snapshot of {self._size} bytes ended after {self._seen}")
         return self._header

@@ -62,9 +62,8 @@ OnDamage = Callable[[str, str], None]
 
 
 class StateStore:
-    """Manages one replica's database on disk, and the checkpoint in it to which the replica returns after a crash.
-
-    It verifies and opens the database, takes checkpoints, and installs snapshots. A directory has one instance.
+    """Verifies and opens one replica's database, takes checkpoints, and installs snapshots. A directory has one
+    instance.
     """
 
     def __init__(
@@ -227,10 +226,7 @@ class StateStore:
         return records
 
     def close(self) -> None:
-        """Cancels all background work and closes the database, so the next `open` goes back to the checkpoint.
-
-        It never raises.
-        """
+        """Cancels all background work and closes the database, which goes back to its checkpoint. It never raises."""
         self.copies.abandon_incoming()
         self._tasks.cancel_all()
         self._live.close()
@@ -272,17 +268,11 @@ class StateStore:
         self._live.flush()
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes that the replica's records take, and the most that they may take, or 0 for no limit.
-
-        Raises: `StateLost`.
-        """
+        """Returns the bytes that the records take, and their limit or 0 for none. Raises: `StateLost`."""
         return self._live.space() if self._records is not None else (0, 0)
 
     def pinned_bytes(self) -> int:
-        """Returns the bytes of old pages that the database cannot reuse until the next checkpoint.
-
-        Raises: `StateLost`.
-        """
+        """Returns the bytes of old pages that cannot be reused until the next checkpoint. Raises: `StateLost`."""
         return self._live.replaced_bytes() - self._replaced_at_checkpoint if self._records is not None else 0
 
     def reusable_bytes(self) -> int:
@@ -307,9 +297,7 @@ class StateStore:
         return self._may_close() and self._live.needs_to_grow()
 
     def _may_close(self) -> bool:
-        """Returns whether the database is open and could be closed now. It cannot be closed while it is being copied
-        for a snapshot or a backup, or while its current contents are being verified.
-        """
+        """Returns whether the database is open, and no task is reading a pinned commit of it."""
         return self._records is not None and not self._tasks.readers
 
     def needs_compaction(self) -> bool:
@@ -363,9 +351,7 @@ class StateStore:
             self._live.grow()
 
     def cancel_tasks(self) -> None:
-        """Cancels a running checkpoint and all other background work, so that a shutdown can take the last
-        checkpoint.
-        """
+        """Cancels all background work, even a checkpoint, so that a shutdown can take the last checkpoint."""
         self._tasks.cancel_all()
         self._checkpointing = False
 
@@ -466,9 +452,7 @@ class StateStore:
         self._tasks.run("manifest repair", repair, done)
 
     def _verify(self, path: str, state: Checkpoint, task: BackgroundTask) -> None:
-        """Checks that the file at `path` holds the commit `state`, and blocks meanwhile. Raises: `Corruption`
-        if not.
-        """
+        """Raises `Corruption` unless the file at `path` holds the commit `state`. It blocks."""
         state.check_same_state(self._verifier.verify(path, state.root, task))
 
     def _on_verified(self, damage: Corruption | None) -> None:

@@ -57,9 +57,7 @@ class StateTasks(BackgroundTasks):
         self.start(name, guarded, partial(on_done, cancelled))
 
     def run_reader(self, name: str, pin: PinnedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone) -> None:
-        """Runs `read`, which reads the commit `pin`, as the background task `name`. When it has ended, however that
-        happens, the pin is released and `on_done` is called.
-        """
+        """Like `run`, for a task that reads the commit `pin`. The pin is released however the task ends."""
         self.readers += 1
 
         def done(error: RaftCacheError | None) -> None:
