@@ -24,10 +24,7 @@ CommitHints = Mapping[ReplicaId, tuple[Index, Term]]
 
 
 def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hints: CommitHints) -> None:
-    """Writes each replica's last known committed entry to a file, without a sync.
-
-    It ignores I/O errors, because without hints a restarted node just waits for a leader.
-    """
+    """Writes the hints. It ignores I/O errors, because without hints a restarted node just waits for a leader."""
     fields = {
         "version": COMMIT_HINTS_VERSION,
         "cluster": cluster,
@@ -46,10 +43,7 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
 
 
 def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
-    """Returns the saved last committed entry of each replica.
-
-    It is empty if the file is missing, damaged or from another cluster.
-    """
+    """Returns the saved hints, or none if the file is missing, damaged or from another cluster."""
     try:
         body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)
         if checksum != b"%08x" % crc32c(body):

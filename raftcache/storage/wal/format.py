@@ -48,9 +48,7 @@ OFFSET_BITS = 32
 
 
 def position_of(segment: int, offset: int) -> WalPosition:
-    """Combines a segment number and an offset in that file into one WAL position, which sorts in the order of
-    writing.
-    """
+    """Returns the WAL position of an offset in a segment. Positions sort in the order of writing."""
     assert 0 <= offset < 1 << OFFSET_BITS, f"offset {offset} does not fit into {OFFSET_BITS} bits"
     return WalPosition(segment << OFFSET_BITS | offset)
 
@@ -75,9 +73,7 @@ assert SEGMENT_HEADER_BYTES == 64
 
 
 def encode_segment_header(cluster: ClusterId, node: NodeId, number: int, size: int = 0) -> bytes:
-    """Returns the checksummed 64-byte header of a WAL segment file, with its cluster, node, segment number and initial
-    `size` in bytes.
-    """
+    """Returns the header of a segment that is created with `size` bytes."""
     fields = _SEGMENT_HEADER.pack(SEGMENT_MAGIC, FORMAT_VERSION, size, cluster, node, number)
     return fields + _CRC.pack(crc32c(fields))
 
@@ -166,10 +162,7 @@ class WalBatchHeader:
 
 
 def claimed_size(header: bytes) -> int:
-    """Returns the total size in bytes that a batch's `header` states, without verifying it.
-
-    A short header gives the header size.
-    """
+    """Returns the unverified total bytes that a batch's `header` states, or the size of a header if it is cut short."""
     return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
 
 
@@ -312,10 +305,7 @@ class RemoveRecord:
 
 @dataclass(slots=True, frozen=True)
 class LogState:
-    """The description of one replica's log in the first record of a WAL segment, from which recovery can start.
-
-    The log has the entries `(start_index, last_index]`.
-    """
+    """One replica's log, as an `OpeningRecord` describes it. It has the entries `(start_index, last_index]`."""
 
     replica: ReplicaId
     shard: ShardId
@@ -323,18 +313,12 @@ class LogState:
     start_term: Term
     last_index: Index
     snapshot: SnapshotMeta | None
-    """The last installed snapshot, after which the log restarted, or None.
-
-    It is not necessarily the newest checkpoint.
-    """
+    """The last installed snapshot, after which the log restarted, or None. It need not be the newest checkpoint."""
 
 
 @dataclass(slots=True)
 class OpeningRecord:
-    """The first record of each WAL segment.
-
-    It links to the previous segment and describes all logs, so recovery can start here.
-    """
+    """The first record of each segment. It links to the previous segment, and describes all logs."""
 
     previous_end: WalPosition
     """The WAL position that this segment continues from, or 0 in the first segment ever.
@@ -349,9 +333,7 @@ class OpeningRecord:
 
 @dataclass(slots=True)
 class ReleaseRecord:
-    """A WAL record which says that segments below `first_segment` may be deleted, once this record is known to be
-    synced.
-    """
+    """A WAL record that lets the segments below `first_segment` be deleted, once it is known to be synced."""
 
     first_segment: int
 
@@ -361,10 +343,7 @@ class LogEndsRecord:
     """A WAL record with the last term and index of every replica's log, as they were *before* this record's batch."""
 
     encoded: bytes
-    """The replicas and their log ends, still encoded.
-
-    Recovery holds all records in memory, and only salvage needs these.
-    """
+    """The log ends, still encoded, because recovery holds all records in memory and only salvage needs these."""
 
     def decoded(self) -> dict[ReplicaId, LogEnd]:
         """Returns the term and index of the last log entry of each replica, by replica id."""
@@ -407,11 +386,7 @@ class WalBatchBuilder:
         moved: bool = False,
         remnant: bool = False,
     ) -> int:
-        """Adds a record with a replica's `entries`, and returns the offset of the first entry's data within the batch.
-
-        `previous_term` is the term of the entry before them. `moved` marks a copy of existing entries out of an old
-        segment, and `remnant` a copy of entries that disk damage has cut off from the log.
-        """
+        """Adds an `EntriesRecord`, and returns the offset of the first entry's data within the batch."""
         data_bytes = data_bytes_of(entries)
         kind = _REMNANT if remnant else _MOVED if moved else _ENTRIES
         self._add(_ENTRIES_HEADER.pack(kind, replica, entries[0].index, len(entries), data_bytes, previous_term))
@@ -422,37 +397,33 @@ class WalBatchBuilder:
         return self.size - data_bytes
 
     def snapshot(self, replica: ReplicaId, meta: SnapshotMeta) -> None:
-        """Adds a WAL record which says that the replica's log drops all entries and restarts after the snapshot
-        `meta`.
-        """
+        """Adds a `SnapshotRecord`."""
         configuration = encode_configuration(meta.configuration)
         self._add(_SNAPSHOT_HEADER.pack(_SNAPSHOT, replica, meta.index, meta.term, len(configuration)))
         self._add(configuration)
 
     def compact(self, replica: ReplicaId, index: Index, term: Term) -> None:
-        """Adds a WAL record that drops the replica's entries up to and including `index`, whose term is `term`."""
+        """Adds a `CompactRecord`."""
         self._add(_COMPACT_RECORD.pack(_COMPACT, replica, index, term))
 
     def create(self, replica: ReplicaId, shard: ShardId) -> None:
-        """Adds a WAL record that creates the empty log of a new replica of `shard`."""
+        """Adds a `CreateRecord`."""
         self._add(_CREATE_RECORD.pack(_CREATE, replica, shard))
 
     def remove(self, replica: ReplicaId) -> None:
-        """Adds a WAL record that removes the replica's log for good."""
+        """Adds a `RemoveRecord`."""
         self._add(_REMOVE_RECORD.pack(_REMOVE, replica))
 
     def release(self, first_segment: int) -> None:
-        """Adds a WAL record which says that the segment files numbered below `first_segment` may be deleted."""
+        """Adds a `ReleaseRecord`."""
         self._add(_RELEASE_RECORD.pack(_RELEASE, first_segment))
 
     def ends(self, encoded: Collection[bytes]) -> None:
-        """Adds a record with the last term and index of every log. Each item of `encoded` comes from `encode_end`."""
+        """Adds a `LogEndsRecord`. Each item of `encoded` comes from `encode_end`."""
         self._add(_ENDS_HEADER.pack(_ENDS, len(encoded)) + b"".join(encoded))
 
     def opening(self, opening: OpeningRecord) -> None:
-        """Adds the first record of a new WAL segment, which says where the previous segment ended and describes every
-        replica's log.
-        """
+        """Adds an `OpeningRecord`."""
         logs, removed = opening.logs, opening.removed
         self._add(_OPENING_HEADER.pack(_OPENING, opening.previous_end, opening.first_segment, len(logs), len(removed)))
         for log in logs:
@@ -467,25 +438,17 @@ class WalBatchBuilder:
             self._add(_REPLICA.pack(replica))
 
     def _add(self, piece: bytes) -> None:
-        """Appends the bytes `piece` to the batch without copying them, and counts them in `size`."""
         self._pieces.append(piece)
         self.size += len(piece)
 
     def padded_size(self) -> int:
-        """Returns the bytes that the batch takes in the WAL: header, records, and 1 to 8 bytes of padding for
-        alignment.
-        """
+        """Returns the bytes that the batch takes in the WAL, including its header and padding."""
         return (self.size // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
 
     def frame(
         self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: WalPosition
     ) -> tuple[bytearray, int]:
-        """Returns the finished batch as bytes, with header and padding, and its CRC.
-
-        The checksum covers the segment's `seed` and `offset`, so the bytes are valid only at that position.
-
-        `previous_crc` and `sequence` chain it to the batch before, and `synced_upto` records how far the WAL is synced.
-        """
+        """Returns the finished batch and its CRC. It is valid only at `offset` of the segment with this `seed`."""
         length = self.padded_size()
         self._pieces.append(_PADDING[length - self.size])
         framed = bytearray().join(self._pieces)
@@ -525,10 +488,7 @@ def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[Wal
 
 
 def _decode_record(content: bytes, at: int) -> tuple[WalRecord, int]:
-    """Decodes the WAL record at offset `at` of a segment's `content`, and returns it with the offset of its end.
-
-    Raises: `ValueError` if its type is unknown.
-    """
+    """Returns the record at offset `at`, and the offset of its end. Raises: `ValueError` if its kind is unknown."""
     kind = content[at]
     match kind:
         case 1 | 2 | 9:
@@ -561,10 +521,7 @@ def _decode_record(content: bytes, at: int) -> tuple[WalRecord, int]:
 
 
 def _decode_entries(content: bytes, at: int) -> tuple[EntriesRecord, int]:
-    """Decodes the WAL record of Raft entries at offset `at`, and returns it with the offset of its end.
-
-    The record has each entry's term, length and checksum and where the data lies, but not the data.
-    """
+    """Returns the `EntriesRecord` at offset `at`, and the offset of its end."""
     kind, replica, first_index, count, data_bytes, previous_term = _ENTRIES_HEADER.unpack_from(content, at)
     heads_at = at + _ENTRIES_HEADER.size
     data_at = heads_at + count * _ENTRY.size
@@ -593,9 +550,7 @@ def _decode_entries(content: bytes, at: int) -> tuple[EntriesRecord, int]:
 
 
 def _decode_opening(content: bytes, at: int) -> tuple[OpeningRecord, int]:
-    """Decodes a WAL segment's first record, which describes all replicas' logs, at offset `at`, and returns it with the
-    offset of its end.
-    """
+    """Returns the `OpeningRecord` at offset `at`, and the offset of its end."""
     _, previous_end, first_segment, logs, removed = _OPENING_HEADER.unpack_from(content, at)
     at += _OPENING_HEADER.size
     opening = OpeningRecord(WalPosition(previous_end), first_segment, [], [])

@@ -54,9 +54,7 @@ Terms and votes can thus be saved on a full disk.
 
 
 def hard_state_paths(directory: str) -> tuple[str, str]:
-    """Returns the paths of the two files in the WAL's `directory` that each hold a copy of all replicas' terms and
-    votes.
-    """
+    """Returns the paths of both hard-state files in the WAL's `directory`."""
     return f"{directory}/{COPIES[0]}", f"{directory}/{COPIES[1]}"
 
 
@@ -72,26 +70,19 @@ class LogSummary:
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
     """For each log that has lost entries to damage, the last entry that it may have had."""
     closed: bool = False
-    """Whether the WAL was not being written when this was saved, so that nothing beyond the synced position was
-    acknowledged.
-    """
+    """Whether the WAL was not being written at this save, so that nothing beyond the watermark was acknowledged."""
 
 
 @dataclass(slots=True)
 class HardStateTable:
-    """The content of a hard-state file: every replica's term and vote, the WAL's synced position, and a summary of the
-    logs.
-    """
+    """The content of a hard-state file."""
 
     sequence: int
     """The number of saves so far. Of two copies, the one with the higher number is newer."""
     watermark: WalPosition
     states: dict[ReplicaId, HardState]
     summary: LogSummary | None = None
-    """The summary of the logs.
-
-    It is None only if nothing was read from the files: in a new table, or if both copies are damaged.
-    """
+    """It is None only if nothing was read from the files: in a new table, or if both copies are damaged."""
 
 
 class HardStateFiles:
@@ -177,10 +168,7 @@ class HardStateFiles:
             _create_copy(disk, path, _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation))
 
     def get(self, replica: ReplicaId) -> HardState:
-        """Returns the replica's term and vote as last set, which may not be saved yet.
-
-        An unknown replica has term 0 and no vote.
-        """
+        """Returns the term and vote as last set, even if unsaved. An unknown replica has term 0 and no vote."""
         return self._states.get(replica, HardState())
 
     def replicas(self) -> list[ReplicaId]:
@@ -232,10 +220,7 @@ class HardStateFiles:
                 raise StorageFull(f"{path}: no space for the hard state of {replicas} replicas") from error
 
     def save(self, watermark: WalPosition, summary: LogSummary | None = None) -> None:
-        """Writes and syncs both copies in turn, with the WAL's synced position `watermark`.
-
-        Any I/O error ends the process.
-        """
+        """Writes and syncs both copies in turn. Any I/O error ends the process."""
         table = HardStateTable(self.sequence + 1, watermark, dict(self._states), summary)
         for copy, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):
             data = _encode(table, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
@@ -250,9 +235,7 @@ class HardStateFiles:
         self._changed = False
 
     def repair(self) -> list[str]:
-        """Rereads both copies from disk, rewrites any that differs from the last save, and returns the rewritten
-        paths.
-        """
+        """Rewrites each copy that differs on disk from the last save, and returns the paths of those."""
         repaired = []
         for copy, path in enumerate(self._paths):
             data = _encode(self.saved, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
@@ -318,9 +301,7 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
 
 
 def _create_copy(disk: Disk, path: str, data: bytes) -> None:
-    """Atomically and durably writes one hard-state file with `data`, padded with zeros so that later saves succeed on a
-    full disk.
-    """
+    """Writes one copy atomically and durably, padded so that later saves succeed on a full disk."""
     write_file_atomically(disk, path, data.ljust(RESERVE_BYTES, b"\0"))
 
 
@@ -333,9 +314,6 @@ def _begins_with(disk: Disk, path: str, data: bytes) -> bool:
 
 
 def _encode_summary(summary: LogSummary) -> bytes:
-    """Encodes each replica's shard and last log entry for a hard-state file, with how far a damaged log may have
-    reached.
-    """
     logs = [
         _LOG.pack(
             replica, shard, *summary.ends[replica], replica in summary.floors, *summary.floors.get(replica, (0, 0))
@@ -346,9 +324,6 @@ def _encode_summary(summary: LogSummary) -> bytes:
 
 
 def _decode_summary(data: bytes) -> LogSummary:
-    """Decodes the part of a hard-state file that has each replica's shard and last log entry, and how far a damaged log
-    may have reached.
-    """
     summary = LogSummary(closed=_SUMMARY.unpack_from(data)[1])
     for replica, shard, term, index, has_floor, floor_term, floor_index in _LOG.iter_unpack(data[_SUMMARY.size :]):
         summary.shards[replica], summary.ends[replica] = shard, (term, index)
@@ -358,10 +333,7 @@ def _decode_summary(data: bytes) -> LogSummary:
 
 
 def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeId, incarnation: int) -> bytes:
-    """Returns the content of one hard-state file: a header, all terms and votes, the summary of the logs, and a CRC.
-
-    The CRC depends on `copy` (0 or 1), so one file cannot pass for the other.
-    """
+    """Returns the content of the hard-state file `copy`, which is 0 or 1."""
     slots = [_SLOT.pack(replica, state.term, state.vote) for replica, state in sorted(table.states.items())]
     header = _HEADER.pack(
         _MAGIC, HARD_STATE_VERSION, len(slots), table.sequence, cluster, node, incarnation, table.watermark

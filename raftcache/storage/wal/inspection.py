@@ -38,9 +38,7 @@ class WalInspection:
         self._scanned = scanned
 
     def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[LogEntry]:
-        """Yields the replica's intact entries that follow the entry with this `index` and `term`, including those that
-        lie behind a damaged part of the WAL.
-        """
+        """Yields the replica's intact entries after the one with this `index` and `term`, even behind damage."""
         return entries_after([self.logs[replica], *self.remnants.get(replica, [])], index, term)
 
     def batches(self) -> Iterator[tuple[str, WalBatchHeader, list[WalRecord]]]:

@@ -91,10 +91,7 @@ class ScannedSegment:
     segment: Segment
     header_valid: bool
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
-    """The header and records of every batch with a valid checksum, by offset.
-
-    It includes batches behind an invalid one.
-    """
+    """The header and records of every batch with a valid checksum, by offset, even behind an invalid one."""
     damaged: set[int]
     """The offsets at which a valid batch is followed by one that was written completely and is invalid now."""
     blank: bool
@@ -106,10 +103,7 @@ class ScannedSegment:
 
     @property
     def opening(self) -> tuple[OpeningRecord, WalBatchHeader] | None:
-        """The segment's first record, which links it to the previous segment, with the header of its batch.
-
-        It is None if that batch is missing or damaged.
-        """
+        """The segment's `OpeningRecord` and the header of its batch, or None if that batch is missing or damaged."""
         found = self.batches.get(SEGMENT_HEADER_BYTES)
         if found is None or not found[1] or not isinstance(found[1][0], OpeningRecord):
             return None
@@ -135,10 +129,7 @@ class RecoveredWal:
     number_max: int = 0
     """The highest number of any segment, including dead ones."""
     salvaged: bool = False
-    """Whether a plain replay was impossible because of damage.
-
-    Only then are `damage`, `floors` and `remnants` filled.
-    """
+    """Whether damage prevented a plain replay. Only then are `damage`, `floors` and `remnants` filled."""
     damage: list[WalDamage] = field(default_factory=list)
     suspects: set[int] = field(default_factory=set)
     """The numbers of the segments that may hold entries which could not be read."""
@@ -246,9 +237,7 @@ def _read_page(segment: Segment, offset: int) -> bytes:
 
 
 def proven_watermark(scanned: dict[int, ScannedSegment], watermark: WalPosition) -> WalPosition:
-    """Returns the highest WAL position that is known to be synced, according to `watermark` and to every scanned
-    batch.
-    """
+    """Returns the highest position that `watermark` or any scanned batch reports as synced."""
     return max([watermark, *[batch.synced_upto for found in scanned.values() for batch, _ in found.batches.values()]])
 
 
@@ -271,9 +260,7 @@ def first_segment(scanned: dict[int, ScannedSegment], watermark: WalPosition) ->
 
 
 def ends_at_damaged_batch(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Returns whether the batch at the WAL position `end` was written completely and damaged later, rather than torn by
-    a crash.
-    """
+    """Returns whether the batch at `end` was written completely and damaged later, rather than torn by a crash."""
     number, offset = split_position(end)
     return number in scanned and offset in scanned[number].damaged
 
@@ -285,10 +272,7 @@ def _require_torn_tail(
     directory: str,
     recovered: RecoveredWal,
 ) -> None:
-    """Raises `Corruption` unless the replay stopped at the true end of the WAL or at an unfinished write.
-
-    `stop` is where the valid batches end, and `watermark` is the position that is known to be synced.
-    """
+    """Raises `Corruption` unless the break at `stop` is the true end of the WAL or a torn tail."""
     if stop < watermark:
         if not scanned:
             raise Corruption(
@@ -331,10 +315,7 @@ def _require_torn_tail(
 
 
 class _Replay:
-    """Rebuilds the replicas' logs by applying the WAL's records in order.
-
-    Records that contradict each other raise `Corruption`.
-    """
+    """Rebuilds the logs by applying the WAL's records in order. Contradictory records raise `Corruption`."""
 
     def __init__(self, recovered: RecoveredWal, directory: str, cache: EntryCache) -> None:
         self._recovered = recovered
@@ -343,9 +324,7 @@ class _Replay:
         self._path = ""
 
     def run(self, scanned: dict[int, ScannedSegment], first: int) -> WalPosition:
-        """Applies all batches from the start of the segment `first` on, and returns the position at which no valid
-        batch follows.
-        """
+        """Applies all batches from the start of the segment `first` on, and returns the position of the break."""
         recovered = self._recovered
         claims: dict[WalPosition, int] = {}
         for number, found in scanned.items():
@@ -384,15 +363,11 @@ class _Replay:
         return recovered.end
 
     def _follows(self, batch: WalBatchHeader) -> bool:
-        """Returns whether `batch` directly follows the last replayed one, by its sequence number and the previous
-        batch's CRC.
-        """
+        """Returns whether `batch` directly follows the last replayed one."""
         return batch.previous_crc == self._recovered.last_crc and batch.sequence == self._recovered.sequence + 1
 
     def _apply(self, record: WalRecord, segment: int) -> None:
-        """Applies one WAL record, read from the segment with this number, to the replicas' logs that recovery is
-        rebuilding.
-        """
+        """Applies one record, which lies in `segment`, to the logs."""
         logs = self._recovered.logs
         match record:
             case EntriesRecord():
@@ -416,10 +391,7 @@ class _Replay:
                 assert_never(record)
 
     def _entries(self, record: EntriesRecord, segment: int) -> None:
-        """Adds the Raft entries of `record`, which lie in `segment`, to their replica's log.
-
-        If they are a copy made to free an old segment, it only points the log at their new location.
-        """
+        """Appends the entries of `record` to their log or, if they are moved, points the log at their new location."""
         log = self._recovered.logs[record.replica]
         if record.moved:
             log.restore_moved(
@@ -438,10 +410,7 @@ class _Replay:
         )
 
     def _open(self, opening: OpeningRecord) -> None:
-        """Handles the first record of a WAL segment, which describes all logs.
-
-        In the first replayed segment it creates the logs from that; in later ones it asserts that they match.
-        """
+        """Creates the logs from the first replayed opening record, and asserts that they match each later one."""
         recovered = self._recovered
         if len(recovered.segments) > 1:
             # Not where we began: the opening repeats what was just replayed, which is a check of both.
@@ -457,17 +426,13 @@ class _Replay:
             recovered.logs[state.replica] = log
 
     def _new_log(self, create: CreateRecord) -> ReplicaLog:
-        """Returns an empty log for the replica that `create` names, which reads its entries from the recovered
-        segments.
-        """
+        """Returns an empty log that reads its entries from the recovered segments."""
         return ReplicaLog(
             create.replica, create.shard, cache=self._cache, find_segment=self._recovered.segments.__getitem__
         )
 
     def check_complete(self) -> None:
-        """Raises `Corruption` if a log still has entries that the first replayed segment announced in its opening
-        record, but that no segment contained.
-        """
+        """Raises `Corruption` if a log has entries that the first opening record announced, but no segment holds."""
         for log in self._recovered.logs.values():
             if log.oldest_segment() == UNKNOWN_SEGMENT:
                 raise Corruption(

@@ -46,10 +46,7 @@ _KINDS = tuple(EntryKind)
 
 
 class ReplicaLog:
-    """One replica's Raft log: an in-memory index of where its entries lie in the node's shared WAL.
-
-    It implements the Raft core's `LogReader`. Reading is safe while a thread syncs the WAL.
-    """
+    """The Raft core's `LogReader` for one replica. Reading is safe while a thread syncs the WAL."""
 
     __slots__ = (
         "_cache",
@@ -86,10 +83,7 @@ class ReplicaLog:
         self.recorded_snapshot: SnapshotMeta | None = None
         """The last installed snapshot, after which the log restarted, or None."""
         self.committed = Index(0)
-        """The index of the last applied entry, which is therefore committed.
-
-        A slightly older value survives a restart.
-        """
+        """The index of the last applied, and thus committed, entry. A slightly older value survives a restart."""
         self.data_bytes = 0
         """The total payload bytes of the log's entries."""
         self.unreadable = Index(0)
@@ -110,10 +104,7 @@ class ReplicaLog:
     # --- What the Raft core reads -----------------------------------------------------------------------------------
 
     def first_index(self) -> Index:
-        """Returns the index of the first entry in the log.
-
-        For an empty log it is the index that the next entry will get.
-        """
+        """Returns the index of the first entry or, if the log is empty, of the next one."""
         return Index(self.start_index + 1)
 
     def last_index(self) -> Index:
@@ -121,17 +112,11 @@ class ReplicaLog:
         return Index(self.start_index + len(self._terms))
 
     def last_term(self) -> Term:
-        """Returns the term of the last entry.
-
-        For an empty log it is that of the last compacted entry or snapshot, or 0.
-        """
+        """Returns the term of the last entry, or `start_term` if the log is empty."""
         return Term(self._terms[-1]) if self._terms else self.start_term
 
     def term(self, index: Index) -> Term | None:
-        """Returns the term of the entry at `index`, or None if it is compacted or beyond the end.
-
-        The term at `start_index` is known.
-        """
+        """Returns the term at `index`, or None if that is below `start_index` or beyond the end."""
         position = index - self.start_index - 1
         if 0 <= position < len(self._terms):
             return Term(self._terms[position])
@@ -151,10 +136,7 @@ class ReplicaLog:
         self._newest_checkpoint = meta
 
     def forget_snapshot(self) -> None:
-        """Forgets which snapshot on disk can be sent to followers.
-
-        It is called when the replica's state is reopened and checked again.
-        """
+        """Undoes `set_snapshot`, because the replica's state is reopened and checked again."""
         self._newest_checkpoint = None
 
     def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
@@ -221,9 +203,7 @@ class ReplicaLog:
         return min([segment for _, segment in self._runs]) if self._runs else None
 
     def run_in(self, segment: int) -> tuple[Index, Index]:
-        """Returns the first index range `[lo, hi)` of consecutive entries that lie in the WAL segment with this
-        number.
-        """
+        """Returns the first index range `[lo, hi)` of consecutive entries that lie in `segment`."""
         for position, (lo, found) in enumerate(self._runs):
             if found == segment:
                 last_run = position + 1 == len(self._runs)
@@ -256,9 +236,7 @@ class ReplicaLog:
     # --- Changes, each after its record in the log ----------------------------------------------------------------------
 
     def append(self, entries: Sequence[LogEntry], *, segment: int, offset: int) -> None:
-        """Indexes and caches `entries` that were just written to the WAL. `offset` is that of the first entry's data in
-        `segment`.
-        """
+        """Indexes and caches `entries`, whose data was just written at `offset` of `segment`."""
         first = entries[0]
         if len(entries) == 1 and first.index == self.start_index + len(self._terms) + 1:
             # Fast path: an event-loop iteration usually appends one entry with many commands.
@@ -347,9 +325,7 @@ class ReplicaLog:
             self._runs.clear()
 
     def move(self, first_index: Index, *, lengths: Sequence[int], segment: int, offset: int) -> None:
-        """Points the index at a new copy of the entries from `first_index` on, which was written at `offset` of a newer
-        `segment`.
-        """
+        """Points the entries from `first_index` on at their rewritten data, at `offset` of a newer `segment`."""
         count = len(lengths)
         position = first_index - self.start_index - 1
         assert position >= 0, f"replica {self.replica}: moved entry {first_index} is compacted"
@@ -403,8 +379,7 @@ class ReplicaLog:
     # --- Recovery ------------------------------------------------------------------------------------------------------
 
     def expect(self, state: LogState) -> None:
-        """Initializes the log during recovery from `state`, its start and end as the first record of a WAL segment
-        describes them.
+        """Initializes the log from the `state` in an opening record.
 
         Its entries lie in older segments, and get placeholders. Later records must either drop them or supply a copy.
         """
@@ -445,9 +420,7 @@ class ReplicaLog:
     # --- Inside --------------------------------------------------------------------------------------------------------
 
     def _reset(self, index: Index, term: Term, *, entries: int) -> None:
-        """Drops all entries, and restarts the log after `index` and `term`, with `entries` placeholders for entries
-        that recovery has yet to find.
-        """
+        """Restarts the log after `index` and `term`, with placeholders for the `entries` that recovery must find."""
         self._forget(len(self._cached))
         self.start_index, self.start_term = index, term
         self.data_bytes = 0
@@ -483,10 +456,7 @@ class ReplicaLog:
             self._runs.pop()
 
     def _forget(self, count: int) -> None:
-        """Drops the oldest `count` cached entries from memory.
-
-        They stay in the log, and are read from disk from now on.
-        """
+        """Drops the oldest `count` entries from the cache."""
         self._cache.release(self._cached[:count])
         del self._cached[:count]
 
@@ -502,9 +472,7 @@ class ReplicaLog:
         self._runs = [run for position, run in enumerate(runs) if position == 0 or runs[position - 1][1] != run[1]]
 
     def _read(self, lo: Index, hi: Index) -> list[LogEntry]:
-        """Reads and verifies the entries `[lo, hi)` from the segment files, with one read call for each group of nearby
-        entries.
-        """
+        """Reads and verifies the entries `[lo, hi)`, with one read call for each group of nearby entries."""
         base = self.start_index + 1
         found: list[LogEntry] = []
         while lo < hi:
@@ -520,8 +488,7 @@ class ReplicaLog:
         return found
 
     def _read_stretch(self, lo: Index, hi: Index, segment: Segment, end: int) -> list[LogEntry]:
-        """Reads the entries `[lo, hi)`, whose data ends at the offset `end` of `segment`, with one read call, and
-        verifies their checksums.
+        """Reads and verifies the entries `[lo, hi)`, whose data ends at the offset `end`, with one read call.
 
         Raises: `Corruption`, after marking the damaged entry as unreadable.
         """
@@ -547,10 +514,7 @@ class ReplicaLog:
         return found
 
     def _is_readable(self, index: Index) -> bool:
-        """Returns whether the entry at `index` can be read from disk with the right checksum.
-
-        If not, it is marked as unreadable.
-        """
+        """Returns whether the entry at `index` is intact on disk. If not, it is marked as unreadable."""
         try:
             self._read(index, Index(index + 1))
         except Corruption:
@@ -568,10 +532,7 @@ class ReplicaLog:
 
 
 class EntryCache:
-    """The node-wide byte limit on the log entries that are cached in memory.
-
-    It evicts the oldest entries of any replica first.
-    """
+    """The node-wide limit on the bytes of cached entries. It evicts the oldest entries of any replica first."""
 
     __slots__ = ("_queue", "bytes_held", "bytes_max", "read_failed")
 
@@ -587,9 +548,7 @@ class EntryCache:
         """
 
     def add(self, log: ReplicaLog, last_index: Index, size: int) -> None:
-        """Counts `size` bytes that `log` has cached up to `last_index`, and evicts the oldest entries beyond the
-        limit.
-        """
+        """Counts `size` bytes that `log` has cached up to `last_index`, and enforces the limit."""
         self.bytes_held += size
         self._queue.append((log, last_index))
         # Every append holds an entry, so a longer queue names appends of which nothing is held any more.
@@ -614,10 +573,8 @@ def spans_in(pieces: list[ReplicaLog]) -> list[TermSpan]:
 
 
 def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[LogEntry]:
-    """Reads the first entries of `span` (an index range of one term) from any of `pieces`, which are logs or parts that
-    disk damage has cut off from one, up to `bytes_max` but at least one.
-
-    Returns an empty list if none of them can read the first entry.
+    """Reads the first entries of `span` from any of the logs or remnants in `pieces`, up to `bytes_max` but at least
+    one. Returns none if no piece can read the first entry.
     """
     for log in pieces:
         if span.first > log.start_index and log.term(span.first) == span.term:
@@ -628,7 +585,5 @@ def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[
 
 
 def _run_index(run: tuple[Index, int]) -> Index:
-    """Returns the first log index of a `(first index, segment number)` pair, as the key for bisecting a list of
-    them.
-    """
+    """Returns the first index of a run, as the key for bisecting."""
     return run[0]

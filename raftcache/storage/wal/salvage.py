@@ -65,8 +65,7 @@ _EMPTY: LogEnd = (Term(0), Index(0))
 def recover_or_salvage(
     scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
 ) -> RecoveredWal:
-    """Recovers the WAL from the `scanned` segments: by a plain replay if it is intact, and otherwise by salvaging what
-    is left.
+    """Recovers the WAL by a plain replay if it is intact, and otherwise salvages what is left.
 
     Raises: `Corruption` if the segments come from two different copies of the node.
     """
@@ -84,9 +83,7 @@ def recover_or_salvage(
 
 @dataclass(slots=True)
 class _SalvagedEntry:
-    """An intact log entry found while recovering a damaged WAL: its predecessor's term and index, and its location in
-    the WAL.
-    """
+    """An intact entry: the term and index of its predecessor, and its location in the WAL."""
 
     previous: LogEnd
     record: EntriesRecord
@@ -96,10 +93,7 @@ class _SalvagedEntry:
 
 @dataclass(slots=True)
 class _EntryTree:
-    """All intact entries of one replica that were found in a damaged WAL, each linked to its predecessor.
-
-    Truncated entries form branches.
-    """
+    """All intact entries of one replica, each linked to its predecessor. Truncated entries form branches."""
 
     start: LogEnd = _EMPTY
     snapshot: SnapshotMeta | None = None
@@ -115,9 +109,7 @@ class _EntryTree:
         return previous
 
     def path_to(self, end: LogEnd) -> list[LogEnd] | None:
-        """Returns the chain of entries from the log's start to `end`, as `(term, index)` pairs, or None if one is
-        missing.
-        """
+        """Returns the chain of entries from the log's start to `end`, or None if one is missing."""
         path = []
         while end != self.start:
             if end not in self.entries:
@@ -127,10 +119,7 @@ class _EntryTree:
         return path[::-1]
 
     def path_from_start(self) -> list[LogEnd]:
-        """Returns the unbroken chain of entries from the log's start.
-
-        At a fork it follows the branch that was written last.
-        """
+        """Returns the unbroken chain from the log's start. At a fork it follows the branch that was written last."""
         following = {found.previous: entry for entry, found in self.entries.items()}
         path = [self.start]
         while path[-1] in following:
@@ -148,11 +137,7 @@ class _EntryTree:
 
 
 class _Salvage:
-    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them.
-
-    A log that has lost entries also gets its remnants (the intact entries behind the damage) and its floor (the last
-    entry that it may have acknowledged).
-    """
+    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them."""
 
     def __init__(
         self, scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
@@ -174,10 +159,7 @@ class _Salvage:
         self._recovered = RecoveredWal(salvaged=True)
 
     def run(self) -> RecoveredWal:
-        """Recovers what is left of a damaged WAL, without writing anything.
-
-        Returns each replica's intact log, the damage found, and how far each shortened log may have reached.
-        """
+        """Returns the logs, remnants and floors of all replicas, and the damage found."""
         recovered = self._recovered
         self._read_batches()
         self._read_summary()
@@ -228,10 +210,7 @@ class _Salvage:
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
     def _arrive(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
-        """Advances to the next valid `batch`, and records any damaged or missing data before it.
-
-        Returns False if the batch lies behind a torn tail (a write that a crash interrupted), where the WAL ends.
-        """
+        """Advances to the valid `batch`, and records any gap before it. Returns False if it is behind a torn tail."""
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)
         opening = found.opening if batch.offset == SEGMENT_HEADER_BYTES else None
@@ -256,11 +235,7 @@ class _Salvage:
         return True
 
     def _suspect(self, upto: WalPosition) -> None:
-        """Marks the WAL segments between the last valid batch and `upto` as possibly holding lost entries, so that
-        their files are kept.
-
-        That includes segments that were already free to be deleted.
-        """
+        """Keeps the segments from the last valid batch to `upto`, even released ones: they may hold lost entries."""
         first, last = sorted((split_position(self._recovered.end)[0], split_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
 
@@ -282,28 +257,19 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Adopts the last term and index of each replica's log as the hard-state files recorded them, which survives
-        damage to the WAL.
-
-        Only the first call does so; make it at the WAL position that they describe.
-        """
+        """Adopts the log ends of the `LogSummary`, at the first call only. Make it at the position that they describe."""
         if self._summary_due:
             self._summary_due = False
             self._read_ends(self._summary.ends)
 
     def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
-        """Adopts `ends` as the reliable last term and index of every replica's log.
-
-        A known replica that is missing from it counts as removed.
-        """
+        """Adopts `ends` as the certain ends of all logs."""
         # A replica that is no longer named was removed, though the gap has taken its tombstone.
         self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
         self._ends, self._certain = dict(ends), set(ends)
 
     def _read(self, record: WalRecord, segment: int) -> None:
-        """Collects what one intact record of a damaged WAL says about the replicas: their entries, where their logs
-        start and end, and which were created or removed.
-        """
+        """Collects what one intact record says about the replicas and their logs."""
         match record:
             case EntriesRecord():
                 last = self._tree(record.replica).add(record, segment)
@@ -337,17 +303,13 @@ class _Salvage:
                 assert_never(record)
 
     def _set_end(self, replica: ReplicaId, end: LogEnd) -> None:
-        """Records that the replica exists, and that its log reliably ends at the term and index `end` at this point of
-        the WAL.
-        """
+        """Records that the replica exists, and that its log certainly ends at `end` at this point of the WAL."""
         self._ends[replica] = end
         self._certain.add(replica)
         self._recovered.removed.discard(replica)
 
     def _tree(self, replica: ReplicaId) -> _EntryTree:
-        """Returns the intact entries that were found so far for `replica`, and creates an empty collection at first
-        use.
-        """
+        """Returns the replica's tree of entries, and creates it at first use."""
         if replica not in self._trees:
             self._trees[replica] = _EntryTree()
         return self._trees[replica]
@@ -355,11 +317,7 @@ class _Salvage:
     # --- Building -----------------------------------------------------------------------------------------------------
 
     def _build(self, replica: ReplicaId) -> None:
-        """Builds a replica's log from its intact entries in a damaged WAL.
-
-        If some are missing, it also records the log's floor (the last entry that it may have acknowledged) and its
-        remnants (the intact entries behind the damage).
-        """
+        """Builds a replica's log and, if entries are missing, its floor and remnants."""
         recovered, tree, end = self._recovered, self._tree(replica), self._ends[replica]
         floors = [self._summary.floors[replica]] if replica in self._summary.floors else []
         if replica not in self._certain:
@@ -378,10 +336,7 @@ class _Salvage:
             ]
 
     def _log(self, replica: ReplicaId, start: LogEnd, path: list[LogEnd]) -> ReplicaLog:
-        """Returns a log of `replica` that begins after the entry `start` and holds the salvaged entries in `path`.
-
-        Each is given as `(term, index)`.
-        """
+        """Returns a log that begins after the entry `start`, and holds the entries in `path`."""
         tree, shard = self._trees[replica], self._shards[replica]
         log = ReplicaLog(replica, shard, cache=self._cache, find_segment=self._recovered.segments.__getitem__)
         log.expect(LogState(replica, shard, start[1], start[0], start[1], tree.snapshot))
@@ -401,9 +356,7 @@ class _Salvage:
 
 
 def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Returns whether the WAL stops at `end` because the rest of that file is missing or unreadable, which no crash can
-    cause.
-    """
+    """Returns whether the WAL stops at `end` because the file is truncated or unreadable, which no crash can cause."""
     number, offset = split_position(end)
     found = scanned.get(number)
     if found is None or found.whole:
@@ -428,10 +381,7 @@ def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
 
 
 def _is_blank(segment: Segment, offset: int, length: int = BATCH_HEADER_BYTES) -> bool:
-    """Returns whether the segment file has only zeros in the `length` bytes at `offset`, as where nothing was written.
-
-    It returns False if they cannot be read.
-    """
+    """Returns whether the `length` bytes at `offset` are readable and all zero."""
     try:
         data = segment.file.pread(length, offset)
     except OSError:

@@ -94,10 +94,7 @@ def create_segment(
 
 
 def open_segment(disk: Disk, directory: str, number: int, *, node: NodeId) -> Segment:
-    """Opens the existing WAL segment file with this `number`, without reading or verifying it.
-
-    Raises: `OSError`.
-    """
+    """Opens an existing segment without reading or verifying it. Raises: `OSError`."""
     path = segment_path(directory, number)
     file = disk.open(path)
     return Segment(path, number, file, size=file.size(), node=node)

@@ -65,9 +65,7 @@ class SegmentCheck:
         return self._offset - before
 
     def _check_header(self, file: DiskFile) -> None:
-        """Verifies the WAL segment's header and file size, records any problem in `damage`, and advances to the first
-        batch.
-        """
+        """Verifies the segment's header and size, and advances to the first batch."""
         header = file.pread(SEGMENT_HEADER_BYTES, 0)
         if not is_segment_header_valid(
             header, path=self._path, cluster=self._cluster, node=self._node, number=self.number
@@ -78,11 +76,7 @@ class SegmentCheck:
         self._offset = SEGMENT_HEADER_BYTES
 
     def _check_batches(self, file: DiskFile, bytes_max: int) -> None:
-        """Reads about `bytes_max` of the WAL segment, and advances past the batches that have valid checksums and
-        follow each other.
-
-        It sets `damage` if the first one does not.
-        """
+        """Advances past about `bytes_max` of valid, chained batches. It sets `damage` if the first is not one."""
         base = self._offset
         wanted = max(bytes_max, claimed_size(file.pread(BATCH_HEADER_BYTES, base)))
         content = file.pread(min(wanted, self._end - base), base)

@@ -64,14 +64,11 @@ class WalConfig:
     batch_bytes_max: int = 4 << 20
     """The largest batch. A larger write is split into several batches, but a single entry is never split."""
     cache_bytes_max: int = 16 << 20
-    """The most bytes of recent entries that all replicas together cache in memory, to serve followers that lag a
-    little.
-    """
+    """The most bytes of recent entries that all replicas together cache, to serve followers that lag a little."""
     pinned_bytes_max: int = 256 << 20
     """The WAL size beyond which the few live entries of the oldest segment are rewritten, so that it can be deleted."""
 
     def __post_init__(self) -> None:
-        """Asserts that the segment size and the batch size are within what the WAL's format allows."""
         assert self.segment_bytes >= 2 * RESERVED_TAIL_BYTES, f"segment_bytes {self.segment_bytes}"
         assert self.segment_bytes < 1 << OFFSET_BITS, f"segment_bytes {self.segment_bytes}"
         assert self.batch_bytes_max > BATCH_HEADER_BYTES, f"batch_bytes_max {self.batch_bytes_max}"
@@ -79,16 +76,10 @@ class WalConfig:
 
 @dataclass(slots=True)
 class WalStats:
-    """The counters of the write-ahead log since the node started, for metrics.
-
-    `entries` counts Raft entries, not commands.
-    """
+    """The WAL's counters since the node started. `entries` counts Raft entries, not commands."""
 
     fdatasyncs: int = 0
-    """The number of segment syncs that made batches durable.
-
-    Syncs of the hard state and of new segments are not counted.
-    """
+    """The syncs that made batches durable, without those of the hard state and of new segments."""
     batches: int = 0
     entries: int = 0
     bytes: int = 0
@@ -99,11 +90,7 @@ class WalStats:
 
 
 class SegmentedLog:
-    """Appends checksummed batches to a sequence of preallocated segment files, syncs them, and manages their disk
-    space.
-
-    It does not interpret the records in a batch. Only its owner, the `Wal`, may append.
-    """
+    """Appends and syncs batches, and manages the segments' disk space. Only its owner, the `Wal`, may append."""
 
     def __init__(
         self,
@@ -117,19 +104,14 @@ class SegmentedLog:
         fatal: Callable[[str], NoReturn],
         opening: Callable[[WalPosition, int], WalBatchBuilder],
     ) -> None:
-        """Creates the writer of the WAL's segment files in `directory`, which continues after the `recovered` ones.
+        """Continues after the `recovered` segments. Call `begin` before appending.
 
-        `fatal` ends the process after an I/O error. Call `begin` before appending.
-
-        `opening(previous_end, number)` must return the first batch of the new segment `number`.
+        `fatal` ends the process. `opening(previous_end, number)` returns the first batch of the new segment `number`.
         """
         self.cluster = cluster
         self.stats = WalStats()
         self.full = False
-        """Whether the last attempt to allocate a segment found the disk full.
-
-        The next successful allocation clears it.
-        """
+        """Whether the last attempt to allocate a segment found the disk full."""
         self.segments = recovered.segments
         """The open segments by number, oldest first. The replicas' logs look their segments up in this same dict."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
@@ -169,10 +151,8 @@ class SegmentedLog:
         """The synced position that the last written batch records."""
 
     def begin(self, dead: Sequence[Segment]) -> None:
-        """Continues the log in a fresh segment after recovery, and deletes the `dead` segments, which recovery found to
-        be no part of it.
-
-        A crash at any step leaves the same log to the next recovery.
+        """Deletes the `dead` segments, and continues the log in a fresh one. A crash at any step leaves the same log to
+        the next recovery.
 
         Raises: `OSError`, `StorageFull`.
         """
@@ -265,19 +245,13 @@ class SegmentedLog:
         return self.current.number, offset
 
     def leave(self, number: int) -> bool:
-        """Switches to the preallocated spare segment if the log still writes to segment `number` or an older one.
-
-        Returns whether the log is now past that segment, which it is not while there is no spare.
-        """
+        """Moves on to the spare, if there is one, to get past segment `number`. Returns whether the log is past it."""
         if self.end >> OFFSET_BITS <= number and self.spares:
             self._switch_segment()
         return self.end >> OFFSET_BITS > number
 
     def sync(self) -> None:
-        """Makes all appended batches durable.
-
-        It syncs the oldest segment first, so that a crash can lose only the end of the log.
-        """
+        """Makes all batches durable, oldest segment first, so that a crash can lose only the end of the log."""
         end, watermark = self.end, self._last_watermark
         for segment in self._unsynced:
             try:
@@ -293,10 +267,8 @@ class SegmentedLog:
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Creates a spare segment (the empty file in which the WAL continues next) if there is none. It also does
-        while the log is `full`, because only a new segment shows that the disk has space again.
-
-        It may run in a thread.
+        """Creates a spare if there is none, or if the log is `full`, because only a new segment shows that the disk has
+        space again. It may run in a thread.
 
         Raises: `StorageFull`, and sets `full`.
         """
@@ -305,16 +277,11 @@ class SegmentedLog:
                 self._add_spare()
 
     def delete_before(self, number: int) -> None:
-        """Deletes the segments below `number`, except damaged ones that may hold lost entries.
-
-        A synced WAL record must already say that they are obsolete.
-        """
+        """Deletes the segments below `number`, except for `suspects`. A synced record must have released them."""
         self._drop_segments([self.segments.pop(older) for older in tuple(self.segments) if older < number])
 
     def delete_suspects(self) -> None:
-        """Deletes the files of damaged segments that are no longer part of the log, and were kept in case they held
-        lost entries.
-        """
+        """Deletes the files of the `suspects` that are no longer part of the log."""
         kept, self._kept = self._kept, []
         self._unlink(kept)
 
@@ -326,10 +293,7 @@ class SegmentedLog:
         self._unlink([segment for segment in segments if segment not in self._kept])
 
     def _unlink(self, segments: Sequence[Segment]) -> None:
-        """Durably deletes the files of `segments`, and ignores those that are gone already.
-
-        Any other I/O error ends the process.
-        """
+        """Durably deletes the files of `segments`, unless they are gone already."""
         try:
             for segment in segments:
                 # A file that is gone already is one kind of damage.
@@ -349,11 +313,7 @@ class SegmentedLog:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _write(self, builder: WalBatchBuilder, segment: Segment, offset: int) -> None:
-        """Writes the batch in `builder` at `offset` of `segment` without a sync, chained to the previous batch by CRC
-        and sequence number.
-
-        An I/O error ends the process.
-        """
+        """Writes a batch, chained to the previous one, without a sync."""
         self._sequence += 1
         self._last_watermark = self.synced
         framed, self._last_crc = builder.frame(
@@ -375,9 +335,7 @@ class SegmentedLog:
         self.stats.bytes += len(framed)
 
     def _switch_segment(self) -> None:
-        """Continues the log in the spare segment, and writes its opening record, which says where the previous segment
-        ended.
-        """
+        """Continues the log in the spare, and writes its opening record."""
         segment = self.spares.pop(0)
         assert segment.number > self.end >> OFFSET_BITS, f"spare {segment.number} is older than the end {self.end}"
         builder = self._opening(self.end, segment.number)
@@ -401,11 +359,8 @@ class SegmentedLog:
             segment.size = size
 
     def _add_spare(self, size: int = 0) -> None:
-        """Creates a spare segment of `size` bytes, or of the configured size if that is 0.
-
-        Raises: `StorageFull`.
-
-        The caller must hold `_creating`, unless no other thread uses the log.
+        """Creates a spare of `size` bytes, or of the configured size for 0. The caller must hold `_creating`, unless no
+        other thread uses the log. Raises: `StorageFull`.
         """
         self._number_max += 1
         try:

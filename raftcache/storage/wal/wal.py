@@ -94,17 +94,11 @@ A write is first encoded with it, and split only if it turns out too large.
 
 @dataclass(slots=True)
 class ReplicaWrite:
-    """What one replica writes to the WAL in one step.
-
-    The parts take effect in the order snapshot, entries, compaction.
-    """
+    """What one replica writes in one step. The parts take effect in the order snapshot, entries, compaction."""
 
     replica: ReplicaId
     entries: Sequence[LogEntry] = ()
-    """Consecutive entries to append.
-
-    If the log already has the first one's index, it is truncated there first (Raft §5.3).
-    """
+    """Consecutive entries to append. If the log has the first one's index, it is truncated there (Raft §5.3)."""
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
     """An installed snapshot: all entries are dropped, and the log restarts after it.
@@ -130,10 +124,7 @@ class _PendingBatch:
 
 
 class Wal:
-    """The write-ahead log of a node. It stores the Raft logs, terms and votes of all the node's replicas.
-
-    Writes of many replicas are appended together, and one `sync` makes them durable. Create it with `Wal.open`.
-    """
+    """Stores the Raft logs, terms and votes of all replicas of a node."""
 
     def __init__(
         self,
@@ -148,11 +139,7 @@ class Wal:
         cache: EntryCache,
         fatal: Callable[[str], NoReturn],
     ) -> None:
-        """Creates a node's write-ahead log from the `recovered` logs and the open files of terms and votes, without
-        writing anything.
-
-        Callers use `Wal.open` instead.
-        """
+        """Callers use `Wal.open` instead."""
         self.cache = cache
         self._disk = disk
         self._directory = directory
@@ -240,11 +227,7 @@ class Wal:
         return wal
 
     def _begin(self, recovered: RecoveredWal) -> None:
-        """Makes the recovered WAL ready for writing: it starts a fresh segment, saves the hard state, and deletes
-        obsolete segments.
-
-        It also restores each log's last known commit index.
-        """
+        """Starts a fresh segment, saves the hard state, deletes obsolete segments, and loads the commit hints."""
         if recovered.salvaged:
             self._save_hard_state(closed=True)
         self._tail.begin(recovered.dead)
@@ -265,10 +248,7 @@ class Wal:
         return sorted(self._logs)
 
     def removed(self) -> set[ReplicaId]:
-        """Returns the ids of the replicas that were removed from this node, and must never be created again.
-
-        Do not change the set.
-        """
+        """Returns the removed replicas, which must never be created again. Do not change the set."""
         return self._removed
 
     def log(self, replica: ReplicaId) -> ReplicaLog:
@@ -291,10 +271,7 @@ class Wal:
         return HardState(last_term) if last_term > state.term else state
 
     def durable(self) -> tuple[int, int]:
-        """Returns the synced WAL position and the number of hard-state saves.
-
-        Neither ever decreases, even across a restart.
-        """
+        """Returns the synced position and the number of hard-state saves. Neither decreases, even across a restart."""
         return self._tail.synced, self._hard_state.sequence
 
     @property
@@ -308,9 +285,7 @@ class Wal:
         return self._tail.bytes_allocated
 
     def bytes_needed(self) -> int:
-        """Returns the disk space in bytes that the segment files will take after the next
-        `delete_unneeded_segments`.
-        """
+        """Returns the bytes that the segments will take after the next `delete_unneeded_segments`."""
         needed = self._oldest_needed()
         # A tuple first, here and below: a thread may be deleting segments.
         unneeded = sum(segment.size for number, segment in tuple(self._tail.segments.items()) if number < needed)
@@ -330,11 +305,8 @@ class Wal:
         return self._tail.full
 
     def pinned_by(self) -> ReplicaId | None:
-        """Returns the replica that keeps the oldest segment from being deleted, or None.
-
-        Compacting its log frees disk space.
-
-        Of several such replicas it returns the one with the largest log.
+        """Returns the replica with the largest log among those that keep the oldest segment from being deleted, or
+        None. Compacting its log frees disk space.
         """
         held = [
             (oldest, -log.data_bytes, log.replica) for log in self._logs.values() if (oldest := log.oldest_segment())
@@ -367,10 +339,9 @@ class Wal:
         self._note_end(log, in_summary=True)
 
     def remove(self, replica: ReplicaId) -> None:
-        """Removes a replica's log and hard state for good, and leaves a tombstone. The next `sync` makes that durable.
+        """Replaces a replica's log and hard state by a tombstone. The next `sync` makes that durable.
 
-        Raises: `StorageFull`, with nothing written, if even the bytes that each segment keeps free for such records are
-        used up.
+        Raises: `StorageFull`, with nothing written, if even the segment's `RESERVED_TAIL_BYTES` are used up.
         """
         builder = WalBatchBuilder()
         builder.remove(replica)
@@ -440,10 +411,7 @@ class Wal:
         self._tail.cluster = self._hard_state.cluster = cluster
 
     def close(self) -> None:
-        """Syncs the WAL, records that it was closed cleanly, and closes its files.
-
-        No method may be called afterwards.
-        """
+        """Syncs the WAL, records a clean shutdown, and closes its files. No method may be called afterwards."""
         self.mark_synced()
         self._save_hard_state(closed=True)
         self._tail.close()
@@ -458,12 +426,8 @@ class Wal:
         return self._floors.get(replica)
 
     def set_floor(self, replica: ReplicaId, floor: LogEnd | None) -> None:
-        """Sets a replica's floor: the term and index up to which it may have acknowledged entries before disk damage
-        shortened its log.
-
-        The next `sync` makes it durable.
-
-        None marks the log as repaired, and drops the intact entries that were kept from behind the damage.
+        """Sets a replica's floor, which the next `sync` makes durable. None marks the log as repaired, and drops its
+        remnants.
         """
         if floor is None:
             self._floors.pop(replica, None)
@@ -477,10 +441,8 @@ class Wal:
         return self._remnants.get(replica, [])
 
     def cut_at_damage(self, replica: ReplicaId) -> None:
-        """Truncates a replica's log before its first unreadable entry, after durably recording where it ended (its
-        floor).
-
-        The intact entries behind the damage are kept as a remnant. No Raft core may be running on the log.
+        """Durably sets a replica's floor, truncates its log before the first unreadable entry, and keeps the rest as a
+        remnant. No Raft core may be running on the log.
         """
         log = self._logs[replica]
         self.mark_unreadable_damaged()
@@ -492,10 +454,8 @@ class Wal:
         self._damaged_through = self._tail.end >> OFFSET_BITS
 
     def reattach_remnants(self, replica: ReplicaId) -> None:
-        """Durably appends to a damaged log those of its salvaged entries that now continue it, as far as disk space
-        allows.
-
-        No Raft core may be running on the log.
+        """Durably appends the remnants that now continue the log, as far as disk space allows. No Raft core may be
+        running on the log.
         """
         log, remnants = self._logs[replica], self.remnants(replica)
         if not remnants or log.end() >= self._floors[replica]:
@@ -511,9 +471,7 @@ class Wal:
         self.sync()
 
     def segment_checks(self) -> list[SegmentCheck]:
-        """Returns a new incremental check, which rereads the file to find silent disk damage, for each WAL segment that
-        is not already known to be damaged.
-        """
+        """Returns a new scrub pass for each segment that is not known to be damaged."""
         return [
             SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
             for segment in tuple(self._tail.segments.values())
@@ -530,9 +488,7 @@ class Wal:
             self.damage.append(damage)
 
     def mark_unreadable_damaged(self) -> None:
-        """Marks as damaged, for each replica's log in which a read has failed, the segment file that holds its first
-        unreadable entry. `evacuate` then moves the file's intact entries out, and the file is deleted.
-        """
+        """Calls `mark_damaged` for the segment with the first unreadable entry of each log and remnant."""
         if self.cache.read_failed:
             unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
             self.cache.read_failed = bool(unreadable)
@@ -623,10 +579,7 @@ class Wal:
                 self._move_out_of(self._oldest_needed())
 
     def _release_segments_before(self, needed: int) -> None:
-        """Durably records that the segments below `needed` are obsolete, and then deletes them.
-
-        Raises: `StorageFull`.
-        """
+        """Durably releases the segments below `needed`, and then deletes them. Raises: `StorageFull`."""
         builder = WalBatchBuilder()
         builder.release(needed)
         self._tail.append(builder, reserve=0)
@@ -636,10 +589,7 @@ class Wal:
         self._tail.delete_before(needed)
 
     def _move_out_of(self, segment: int) -> None:
-        """Rewrites up to `MOVE_BYTES_MAX` of the live entries in `segment` to the end of the WAL.
-
-        Raises: `StorageFull`.
-        """
+        """Rewrites up to `MOVE_BYTES_MAX` of the live entries in `segment` at the WAL's end. Raises: `StorageFull`."""
         parts = [_PendingBatch()]
         budget = MOVE_BYTES_MAX
         for log in self._logs_and_remnants():
@@ -668,9 +618,7 @@ class Wal:
                 self.stats.moved_bytes += part.builder.size
 
     def _oldest_needed(self) -> int:
-        """Returns the number of the oldest segment that holds a live entry, or of the current segment if there are no
-        entries.
-        """
+        """Returns the oldest segment that holds a live entry, or the current one if there are no entries."""
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         current = self._tail.current
         assert current is not None, "the log has not begun"
@@ -683,43 +631,31 @@ class Wal:
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
     def _cut(self, log: ReplicaLog) -> ReplicaLog:
-        """Truncates one replica's `log` before its first unreadable entry, and returns the intact entries behind the
-        damage as a separate log.
-
-        All segment files of the node's write-ahead log are then kept until the damage is repaired, because the lost
-        entries may lie in several of them.
+        """Cuts `log` at its damage, and returns the remnant. All segments become suspects, because the lost entries may
+        lie in several of them.
         """
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()
 
     def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
-        """Updates the cached last term and index of `log`, which the WAL repeats in later batches so that recovery from
-        damage knows where the log ended.
+        """Updates the end of `log` for later `LogEndsRecord`s.
 
-        With `in_summary` the next sync also saves them in the hard-state files. A new log or an installed snapshot
-        needs that, so that a lost tail cannot hide it or its term.
+        With `in_summary` the next sync also saves it in the hard-state files. A new log or an installed snapshot needs
+        that, so that a lost tail cannot hide it or its term.
         """
         self._ends[log.replica] = encode_end(log.replica, log.end())
         if in_summary:
             self._hard_state.touch()
 
     def _maybe_add_log_ends(self, builder: WalBatchBuilder) -> None:
-        """Adds a record with the last term and index of every log to the batch, if enough bytes were written since the
-        last one.
-
-        After damage, recovery learns from these records which entries are missing.
-        """
+        """Adds a `LogEndsRecord` to the batch if one is due by `ENDS_SPACING`."""
         self._bytes_since_ends += builder.size
         if self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
             builder.ends(self._ends.values())
             self._bytes_since_ends = 0
 
     def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
-        """Builds the first batch of the write-ahead log's segment file `number`.
-
-        It records where the previous segment ended, and the state of the Raft log of every replica on this node, so
-        that recovery can start at this segment.
-        """
+        """Builds the first batch of the segment `number`."""
         logs = [self._logs[replica] for replica in self.replicas()]
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         builder = WalBatchBuilder()
@@ -732,10 +668,7 @@ class Wal:
         return builder
 
     def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_PendingBatch]:
-        """Encodes the replicas' writes as WAL batches of at most `bytes_max` each.
-
-        Only a single large entry may exceed that.
-        """
+        """Encodes the writes as batches of at most `bytes_max` each, which only a single large entry may exceed."""
         part = _PendingBatch()
         parts = [part]
         divided = bytes_max != UNDIVIDED
@@ -808,10 +741,7 @@ def _size_of(entries: Sequence[LogEntry]) -> int:
 
 
 def _chunks(entries: Sequence[LogEntry], bytes_max: int) -> list[Sequence[LogEntry]]:
-    """Splits `entries` into consecutive groups that each fit into a batch of `bytes_max`.
-
-    A larger entry is a group of its own.
-    """
+    """Divides `entries` into groups that each fit into a batch of `bytes_max`. A larger entry is a group of its own."""
     if len(entries) == 1 or bytes_max == UNDIVIDED:
         return [entries]
     chunks: list[Sequence[LogEntry]] = []
@@ -842,9 +772,7 @@ def _term_after(parts: list[_PendingBatch], log: ReplicaLog, index: Index) -> Te
 
 
 def _term_of(log: ReplicaLog, write: ReplicaWrite, batch: Sequence[ReplicaWrite]) -> Term:
-    """Returns the term of the entry at `write.compact_to`, which is in `log` or among the entries that `batch`
-    appends.
-    """
+    """Returns the term of the entry at `write.compact_to`, which is in `log` or in `batch`."""
     index = write.compact_to
     assert index is not None
     for other in batch:
