@@ -42,9 +42,7 @@ DiskProgress = tuple[int, int, int]
 
 
 class BootHistoryFile(msgspec.Struct, kw_only=True):
-    """The content of `boots.json`: the boot id (a random number drawn at each start) of every run on a data directory,
-    and whether the directory is a stale copy that must not be used.
-    """
+    """The content of `boots.json`."""
 
     saves: int
     """How often the file was written. Of the file and its mirror, the one with the higher count is newer."""
@@ -62,25 +60,16 @@ class BootHistoryFile(msgspec.Struct, kw_only=True):
 
 
 def new_boot_id() -> int:
-    """Returns a random nonzero number that identifies one start of a node.
-
-    No copy of the data directory will draw it again, so peers can tell the two apart.
-    """
+    """Returns a random nonzero boot id, which no copy of the data directory will draw again."""
     return secrets.randbits(62) + 1
 
 
 class BootHistory:
-    """The boot ids (random numbers drawn at each start) of all runs of a node on one data directory, with the disk
-    position at which each run ended.
-
-    The node compares them with what its peers remember, to find out whether the directory is a stale copy.
-    """
+    """The boot ids of all runs on one data directory, and how far the disk was when each run ended."""
 
     def __init__(self, disk: Disk, directory: str, draw: Callable[[], int] = new_boot_id, realm: str = "") -> None:
-        """Loads the record of the node's earlier runs from its data `directory`.
-
-        `draw` generates the random id of a new run. `realm` is the `node.realm` setting, a name that keeps a staging
-        copy of a cluster apart from the original.
+        """Loads the history. `draw` generates boot ids. `realm` is the setting `node.realm`, a name that keeps a
+        staging copy of a cluster apart from the original.
 
         Raises: `IdentityMismatch` if the directory is a known stale copy or from another realm; `Corruption`;
         `OSError`.
@@ -93,9 +82,7 @@ class BootHistory:
         self._draw = draw
         self._realm = realm
         self._ended: dict[int, tuple[int, int]] = {}
-        """The WAL position and the number of hard-state saves at which each earlier run ended, by boot id and oldest
-        first.
-        """
+        """The final WAL position and number of hard-state saves of each earlier run, by boot id and oldest first."""
         self._last = 0
         """The boot id of the most recent run, whose end only the next WAL recovery can determine."""
         self.disowned: dict[int, None] = {}
@@ -119,9 +106,8 @@ class BootHistory:
         self.disowned = dict.fromkeys(saved.disowned)
 
     def begin(self, log: int, votes: int) -> None:
-        """Draws and durably stores the boot id, a random number by which peers recognize this run of the node.
-
-        It also records that the previous run ended at the WAL position `log`, after `votes` hard-state saves.
+        """Draws and durably stores this run's boot id. It also records that the previous run ended at the WAL position
+        `log`, after `votes` hard-state saves.
 
         Raises: `OSError`.
         """
@@ -137,11 +123,7 @@ class BootHistory:
         self._save()
 
     def has_reached(self, seen: DiskProgress) -> bool:
-        """Returns whether this data directory contains everything that a peer remembers of it in `seen`: that run of
-        the node (its boot id), up to that WAL position and number of hard-state saves.
-
-        If not, it is a stale copy.
-        """
+        """Returns whether this directory has got as far as a peer has `seen` it. If not, it is a stale copy."""
         boot_id, log, votes = seen
         if boot_id == self.boot_id:
             return True
@@ -149,30 +131,18 @@ class BootHistory:
         return end is not None and log <= end[0] and votes <= end[1]
 
     def disown(self, boot_id: int) -> None:
-        """Durably records that the run with this `boot_id` was that of a copy of the data directory, so that a peer
-        which remembers it proves nothing against this node.
-
-        Raises: `OSError`.
-        """
+        """Durably records that `boot_id` belongs to a copy of this directory. Raises: `OSError`."""
         self.disowned[boot_id] = None
         while len(self.disowned) > DISOWNED_MAX:
             del self.disowned[next(iter(self.disowned))]
         self._save()
 
     def mark_stale(self, reason: str) -> None:
-        """Durably marks the data directory as a stale copy, so that no node ever starts under its identity again.
-
-        Raises: `OSError`.
-        """
+        """Durably marks the directory as a stale copy, under whose identity no node may start. Raises: `OSError`."""
         self._save(stale_reason=reason)
 
     def _save(self, stale_reason: str = "") -> None:
-        """Durably writes the record of the node's runs to `boots.json` and its mirror.
-
-        A `stale_reason` marks the data directory as a stale copy on which no node may start.
-
-        Raises: `OSError`.
-        """
+        """Durably writes `boots.json` and its mirror. Raises: `OSError`."""
         self._saves += 1
         saved = BootHistoryFile(
             saves=self._saves,
@@ -186,12 +156,7 @@ class BootHistory:
 
 
 def read_boot_history(disk: Disk, directory: str) -> BootHistoryFile:
-    """Returns the record of all runs of a node on the data `directory`, without changing it.
-
-    It is empty if the node never ran.
-
-    Raises: `Corruption`, `OSError`.
-    """
+    """Returns the boot history, which is empty if the node never ran. Raises: `Corruption`, `OSError`."""
     return _newest(read_mirrored(disk, f"{directory}/{BOOT_IDS}", BootHistoryFile)[0])
 
 

@@ -89,9 +89,7 @@ has written, and `lost+found`.
 
 @dataclass(slots=True, frozen=True)
 class DataDirectoryIdentity:
-    """The content of `identity.json`: which node and cluster a data directory belongs to, and how often it was
-    started.
-    """
+    """The content of `identity.json`."""
 
     node: NodeId
     cluster: ClusterId
@@ -120,19 +118,12 @@ class AddressBookFile(msgspec.Struct):
 
 
 class DataDirectory:
-    """A node's open and exclusively locked data directory.
-
-    It gives access to the identity, the WAL and the address book.
-    """
+    """A node's open and exclusively locked data directory."""
 
     def __init__(
         self, disk: Disk, path: str, lock: DiskFile, identity: DataDirectoryIdentity, boot_ids: BootHistory
     ) -> None:
-        """Wraps a node's data directory at `path`, whose `lock` is held and whose identity and history of runs are
-        loaded.
-
-        Callers use `DataDirectory.open` instead.
-        """
+        """Callers use `DataDirectory.open` instead."""
         self.path = path
         self.identity = identity
         self.boot_ids = boot_ids
@@ -155,13 +146,11 @@ class DataDirectory:
         realm: str = "",
         start_over: bool = False,
     ) -> "DataDirectory":
-        """Locks the data directory at `path`, loads or creates its identity, and increments its incarnation (its count
-        of starts).
+        """Locks the data directory at `path`, loads or creates its identity, and increments its incarnation.
 
         The directory is created if its parent exists. `new_node_id` returns a random nonzero 63-bit id, and is called
-        only if there is no identity yet. With `start_over`, a stale copy or a directory with a lost identity has its
-        files moved aside and becomes a new node, instead of being refused. `new_life` draws the random id of this run,
-        and `realm` is the name that keeps a staging copy of a cluster apart from the original.
+        only if there is no identity yet. With `start_over`, a stale copy or a directory with a lost identity starts
+        over instead of being refused. `realm` is the setting `node.realm`.
 
         Raises:
             DataDirectoryInUse: another process holds the lock. The message has its process id.
@@ -207,18 +196,12 @@ class DataDirectory:
         self._change_identity(replace(self.identity, cluster=cluster, log_created=log_created))
 
     def require_level(self, level: int) -> None:
-        """Durably records that only releases which support the cluster's feature `level` may start on this directory,
-        which prevents an unsafe downgrade.
-
-        Raises: `StorageFull`.
-        """
+        """Durably bars releases below the feature level `level`, to prevent a downgrade. Raises: `StorageFull`."""
         if level > self.identity.feature_level:
             self._change_identity(replace(self.identity, feature_level=level))
 
     def open_log(self, config: WalConfig, *, fatal: Callable[[str], NoReturn] = exit_process) -> Wal:
-        """Recovers and returns the node's write-ahead log, or creates it at the first start.
-
-        It also draws the new boot id, by which peers recognize this run.
+        """Recovers the write-ahead log, or creates it at the first start, and draws the new boot id.
 
         Raises: `Corruption` if the log was lost or is beyond repair, and the other errors of `Wal.open`.
         """
@@ -238,10 +221,7 @@ class DataDirectory:
         return wal
 
     def _change_identity(self, identity: DataDirectoryIdentity) -> None:
-        """Durably replaces `identity.json` and its mirror by `identity`, and then adopts it.
-
-        Raises: `StorageFull` or `ConfigError` if the write fails.
-        """
+        """Durably stores `identity`, and then adopts it. Raises: `StorageFull` or `ConfigError` if the write fails."""
         try:
             _save_identity(self.files, self.path, identity)
         except OSError as error:
@@ -251,16 +231,11 @@ class DataDirectory:
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     def replica_directory(self, replica: ReplicaId) -> str:
-        """Returns the path of the directory with a replica's database and its snapshots on disk.
-
-        `StateStore.open` creates it.
-        """
+        """Returns the path of a replica's directory, which `StateStore.open` creates."""
         return f"{self.path}/{REPLICAS}/{replica}"
 
     def delete_replica_directories(self, removed: Iterable[ReplicaId]) -> list[ReplicaId]:
-        """Deletes the directories that a crash left behind of the `removed` replicas, and returns the replicas that had
-        one.
-        """
+        """Deletes the directories of `removed` replicas that a crash has left, and returns those replicas."""
         present = set(self._disk.listdir(f"{self.path}/{REPLICAS}"))
         found = sorted(replica for replica in removed if str(replica) in present)
         for replica in found:
@@ -270,32 +245,19 @@ class DataDirectory:
     # --- Addresses ----------------------------------------------------------------------------------------------------
 
     def addresses(self) -> dict[NodeId, str]:
-        """Returns the last known peer address of each other node.
-
-        They are only hints, so a damaged file gives an empty dict.
-        """
+        """Returns the last known peer address of each other node. They are hints, so a damaged file gives none."""
         return self._address_book().addresses
 
     def incarnations(self) -> dict[NodeId, int]:
-        """Returns the highest incarnation (start count) seen of each other node.
-
-        A node with a lower one runs on a restored copy.
-        """
+        """Returns the highest incarnation seen of each other node. One with a lower one runs on a restored copy."""
         return self._address_book().incarnations
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
-        """Returns how far each other node last reported its disk to be, as saved in `addresses.json`: the id of its
-        run, its synced WAL position and its number of hard-state saves.
-
-        A peer that comes back with less runs on a stale copy of its data.
-        """
+        """Returns each other node's disk progress from the address book. One with less runs on a stale copy."""
         return self._address_book().progress
 
     def open_peer_progress(self) -> PeerProgressFile:
-        """Opens the file with the peers' latest durable log positions, and creates it if it is missing.
-
-        The caller must close it.
-        """
+        """Opens or creates the file with the peers' latest disk progress. The caller must close it."""
         return PeerProgressFile(self._disk, self.path)
 
     def _address_book(self) -> AddressBookFile:
@@ -314,10 +276,7 @@ class DataDirectory:
         incarnations: Mapping[NodeId, int] | None = None,
         progress: Mapping[NodeId, DiskProgress] | None = None,
     ) -> bool:
-        """Durably replaces the address book with the other nodes' addresses, incarnations and disk progress.
-
-        Returns False if the write failed.
-        """
+        """Durably replaces the address book. Returns False if the write failed."""
         book = AddressBookFile(dict(addresses), dict(incarnations or {}), dict(progress or {}))
         try:
             write_file_atomically(self._disk, f"{self.path}/{ADDRESSES}", seal(book))
@@ -331,10 +290,7 @@ class DataDirectory:
 
 
 def read_address_book(disk: Disk, path: str) -> AddressBookFile:
-    """Reads and verifies the address book at `path`.
-
-    Raises: `ValueError` or `Corruption` if it is damaged; `OSError`.
-    """
+    """Reads the address book at `path`. Raises: `ValueError` or `Corruption` if it is damaged; `OSError`."""
     return unseal(read_file(disk, path), AddressBookFile)
 
 
@@ -375,10 +331,8 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
 
 
 def _maybe_quarantine(disk: Disk, path: str) -> str:
-    """Moves the node's files aside into `quarantine/` if the data directory is a stale copy or has lost its identity,
-    so that it starts as a new node.
-
-    It also finishes an interrupted move. Returns the reason, or an empty string if nothing was moved.
+    """Makes the directory start over if it is a stale copy, has lost its identity, or was interrupted while starting
+    over. Returns the reason, or "" if nothing was moved.
     """
     quarantine.sweep(disk, path)
     reason = ""
@@ -405,11 +359,7 @@ def _had_identity(disk: Disk, path: str) -> bool:
 
 
 def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DataDirectoryIdentity:
-    """Returns the identity for this start of the node: the stored one with its start count raised, or a new one with
-    the id `new_node_id()` if the directory is unused.
-
-    It saves nothing.
-    """
+    """Returns the stored identity with the next incarnation, or a new one for an unused directory. It saves nothing."""
     if _had_identity(disk, path):
         identity = read_identity(disk, path)
         return replace(identity, incarnation=identity.incarnation + 1)
@@ -420,9 +370,7 @@ def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> 
 
 
 def _require_unused(disk: Disk, path: str) -> None:
-    """Checks that a directory without the file that holds a node's id may become a new data directory. Raises:
-    `ConfigError` if it contains files that may belong to something else.
-    """
+    """Raises `ConfigError` if a directory without an identity has files that may belong to another program."""
     foreign = [name for name in disk.listdir(path) if name not in _HARMLESS]
     if foreign and (quarantine.QUARANTINE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")
@@ -435,9 +383,7 @@ def _require_unused(disk: Disk, path: str) -> None:
 
 
 def _save_identity(files: SmallFiles, path: str, identity: DataDirectoryIdentity) -> None:
-    """Durably writes the node's `identity` and the data format version to `identity.json` in the directory `path`, and
-    to its mirror.
-    """
+    """Durably writes `identity.json` and its mirror, with `DATA_FORMAT`."""
     write_mirrored(files, f"{path}/{IDENTITY}", {"format_version": DATA_FORMAT, **asdict(identity)})
 
 

@@ -29,12 +29,9 @@ _RECORD_BYTES = _FIELDS.size + _CRC.size
 
 
 class PeerProgressFile:
-    """The open file in which a node keeps its peers' latest durable log positions, to detect a peer that comes back on
-    a stale copy of its data.
+    """The open file of the peers' disk progress.
 
-    I/O errors are ignored.
-
-    The file's directory entry becomes durable with the next save of the address book, which is in the same directory.
+    Its directory entry becomes durable with the next save of the address book, which is in the same directory.
     """
 
     def __init__(self, disk: Disk, directory: str) -> None:
@@ -55,11 +52,7 @@ class PeerProgressFile:
                 self.found[node], self._offsets[node] = (boot_id, log, votes), offset
 
     def write(self, node: NodeId, progress: DiskProgress) -> None:
-        """Writes how far the peer `node` has reported its disk to be (the id of its run, its synced WAL position and
-        its number of hard-state saves) to the page cache.
-
-        `sync` makes it durable.
-        """
+        """Writes the record of the peer `node` to the page cache."""
         if self._file is None:
             return
         if node not in self._offsets:

@@ -34,15 +34,12 @@ All others stay.
 
 
 def is_interrupted(disk: Disk, directory: str) -> bool:
-    """Returns whether a move of the node's files into `quarantine/`, where they are kept when it starts over as a new
-    node, was begun and not finished.
-    """
+    """Returns whether a move to quarantine was begun and not finished."""
     return disk.exists(f"{directory}/{QUARANTINE}/{_ARRIVING}")
 
 
 def quarantine(disk: Disk, directory: str) -> None:
-    """Durably moves the node's files into a new numbered folder under `quarantine/`, so that it can start with a new
-    identity.
+    """Durably moves the node's files into a new numbered folder under `quarantine/`.
 
     Raises: `OSError`. If a mount point prevents the move, all files stay where they were.
     """
@@ -73,9 +70,7 @@ def quarantine(disk: Disk, directory: str) -> None:
 
 
 def _move_back(disk: Disk, directory: str) -> None:
-    """Undoes an unfinished move to quarantine: it durably moves the node's files from `quarantine/arriving` back into
-    the data `directory`.
-    """
+    """Durably undoes an unfinished move to quarantine."""
     arriving = f"{directory}/{QUARANTINE}/{_ARRIVING}"
     for name in disk.listdir(arriving):
         disk.rename(f"{arriving}/{name}", f"{directory}/{name}")
@@ -85,9 +80,7 @@ def _move_back(disk: Disk, directory: str) -> None:
 
 
 def list_quarantined(disk: Disk, directory: str) -> list[str]:
-    """Returns the paths of the old data directories that were moved aside into `quarantine/` when the node in
-    `directory` started over with a new identity.
-    """
+    """Returns the paths of the old data directories in the quarantine of `directory`."""
     parent = f"{directory}/{QUARANTINE}"
     return [f"{parent}/{name}" for name in disk.listdir(parent) if name.isdecimal()] if disk.exists(parent) else []
 
