@@ -67,9 +67,7 @@ class ConnectionOwner(Protocol):
 
 
 class PeerConnection(asyncio.Protocol):
-    """One TCP connection to another node, as an asyncio protocol. It passes received frames to its owner, and writes
-    the frames queued in `outbox` as fast as the socket takes them.
-    """
+    """Passes received frames to its owner, and writes those in `outbox` as fast as the socket takes them."""
 
     def __init__(
         self,
@@ -91,8 +89,7 @@ class PeerConnection(asyncio.Protocol):
         self.closed = asyncio.Event()
         """An event that is set once the socket is closed and the owner's `on_closed` has run."""
         self.silent_rounds = 0
-        """The number of housekeeping rounds since the peer last sent a byte. The owner increments it, and this class
-        resets it.
+        """The housekeeping rounds since the peer last sent a byte. The owner increments it, and this class resets it.
         """
         self._owner = owner
         self._budget = budget
@@ -111,9 +108,7 @@ class PeerConnection(asyncio.Protocol):
     # --- Called by asyncio ----------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Sets the buffer limits and options of the new socket, and tells the connection's owner that it is open. With
-        TLS, a peer whose certificate is not acceptable is disconnected instead.
-        """
+        """Configures the socket and tells the owner, unless the peer's TLS certificate is refused."""
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
         set_socket_options(transport.get_extra_info("socket"), self._idle_timeout_ms)
@@ -127,9 +122,6 @@ class PeerConnection(asyncio.Protocol):
         self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
-        """Buffers bytes from the socket, notes that the peer is alive, and passes the complete frames to the
-        connection's owner.
-        """
         if self.ended:
             return
         self.silent_rounds = 0
@@ -139,9 +131,7 @@ class PeerConnection(asyncio.Protocol):
             self._handle_frames()
 
     def _handle_frames(self) -> None:
-        """Passes the complete received frames to the connection's owner. All connections share a limited time for this
-        in each event-loop iteration; when that is used up, it pauses reading and continues in a later iteration.
-        """
+        """Passes complete frames to the owner. If the time budget is spent, it pauses reading and defers the rest."""
         parser = self.parser
         try:
             while not (self.ended or parser.needs_data):
@@ -157,18 +147,13 @@ class PeerConnection(asyncio.Protocol):
             self.abort(error)
 
     def _handle_deferred(self) -> None:
-        """Handles the received frames that an earlier event-loop iteration had no time for, and resumes reading from
-        the socket unless something else has paused it.
-        """
+        """Handles the deferred frames, and resumes reading unless something else has paused it."""
         self._deferred, self.silent_rounds = False, 0
         self._handle_frames()
         if self._transport is not None and not (self.ended or self._deferred or self._reading_paused):
             self._transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Marks the connection as ended, tells its owner with the error that caused it, if any, and wakes those who
-        wait for it to close.
-        """
         self.ended = True
         if self._error is None and isinstance(exc, OSError):
             self._error = exc
@@ -177,27 +162,21 @@ class PeerConnection(asyncio.Protocol):
         self.closed.set()
 
     def pause_writing(self) -> None:
-        """Stops writing queued frames. asyncio calls it when the socket's send buffer is full."""
         self.paused = True
 
     def resume_writing(self) -> None:
-        """Continues to write queued frames. asyncio calls it when the socket's send buffer has drained."""
         self.paused = False
         self.write_pending()
 
     # --- Called by the owner ----------------------------------------------------------------------------------------------
 
     def establish(self, payload_bytes_max: int) -> None:
-        """Marks the handshake as done: frames of up to `payload_bytes_max` are now accepted, and the outbox may be
-        written.
-        """
+        """Ends the handshake: frames of up to `payload_bytes_max` are now accepted, and the outbox may be written."""
         self.established = True
         self.parser.payload_bytes_max = payload_bytes_max
 
     def write_frame(self, frame_type: FrameType, payload: bytes) -> None:
-        """Writes one frame at once, bypassing the outbox. It is meant only for the handshake and for the last frame
-        before closing.
-        """
+        """Writes one frame past the outbox. It is only for the handshake and for the last frame before closing."""
         if self._transport is not None and not self.ended:
             self._write(encode_frame(frame_type, payload))
 
@@ -218,15 +197,11 @@ class PeerConnection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._continue)
 
     def _writable(self) -> bool:
-        """Returns whether queued frames may be written now: the handshake is done, the send buffer has space, and the
-        connection is open.
-        """
+        """Returns whether the outbox may be written now."""
         return self.established and not self.paused and not self.ended
 
     def _continue(self) -> None:
-        """Writes the next part of the queued frames, in the event-loop iteration after a write that left some
-        behind.
-        """
+        """Writes more of what the previous event-loop iteration has left in the outbox."""
         self._continuing = False
         self.write_pending()
 
@@ -258,9 +233,7 @@ class PeerConnection(asyncio.Protocol):
         return self._reading_paused
 
     def close(self) -> None:
-        """Closes the connection after the bytes already written have been sent. The owner bounds that wait by calling
-        `abort`.
-        """
+        """Closes the connection once the written bytes are sent. The owner bounds that wait by calling `abort`."""
         if not self.ended and self._transport is not None:
             self.ended = True
             self._transport.close()

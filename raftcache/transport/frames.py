@@ -41,9 +41,7 @@ bytes.
 
 
 class FrameType(IntEnum):
-    """The type of a frame between two nodes, which says what its payload means. The values are part of the wire
-    format.
-    """
+    """What a frame's payload means. The values are part of the wire format."""
 
     HELLO = 1
     HELLO_REPLY = 2
@@ -180,9 +178,7 @@ class FrameParser:
         return frame_type, payload
 
     def _join(self) -> None:
-        """Joins the unparsed bytes and the chunks received since into one buffer, so that a header or frame can be read
-        from it.
-        """
+        """Joins the unparsed bytes and `_chunks` into one buffer."""
         # Linear in total: a join happens when a header or a frame has just become complete, so it copies at most
         # that frame and the one chunk that completed it.
         if self._position == len(self._data) and len(self._chunks) == 1:
@@ -193,9 +189,7 @@ class FrameParser:
         self._chunks.clear()
 
     def _check_header(self, magic: int, version: int, number: int, flags: int, length: int) -> None:
-        """Validates the fields of a frame's header; `number` is the frame's type. Raises: `UnsupportedVersion` if a
-        newer release wrote it; `ProtocolError` if a field is invalid or the payload is too long.
-        """
+        """Validates a header, in which `number` is the frame's type. Raises: the errors of `next_frame`."""
         if magic != MAGIC:
             raise ProtocolError(
                 f"a frame begins with {magic:#04x}, not {MAGIC:#04x}: this is not a raftcache peer port, "

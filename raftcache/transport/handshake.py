@@ -52,22 +52,16 @@ Address = tuple[str, int]
 
 
 BootPosition = tuple[U64, U64, U64]
-"""A point in the history of a node's data directory: a boot id (the random number of one process start), how far the
-log was durable, and how many saves of the votes were durable.
-"""
+"""A point in the history of a data directory: a boot id, the durable log position, and the number of vote saves."""
 NEVER_SEEN: BootPosition = (0, 0, 0)
 """The `BootPosition` of a peer that this node has never seen."""
 
 
 class ConnectionPurpose(IntEnum):
-    """What the dialing node will use a connection for: lasting Raft and RPC traffic, one snapshot, or one request. The
-    values are part of the wire format.
-    """
+    """What the dialer will use a connection for. The values are part of the wire format."""
 
     LINK = 0
-    """The long-lived connection from the dialer to the acceptor, for Raft messages and requests. A newer link replaces
-    it.
-    """
+    """The long-lived connection for the dialer's Raft messages and requests. A newer link replaces it."""
     SNAPSHOT = 1
     """A connection that carries one snapshot, and is then closed."""
     ONE_SHOT = 2
@@ -94,17 +88,13 @@ class HelloRefusalReason(IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class PeerIdentity:
-    """What a node says about itself in the handshake: its ids, the address at which it wants to be dialed, and its
-    limits.
-    """
+    """What a node says about itself in the handshake. It wants to be dialed at `address`."""
 
     cluster: Unsigned[ClusterId]
     """The node's cluster id, or `NO_CLUSTER` until it belongs to a cluster."""
     node: Annotated[NodeId, Meta(gt=ANY_NODE)]
     incarnation: U64
-    """A counter in the node's data directory that only grows. A value lower than one seen before reveals a restored
-    copy.
-    """
+    """The number of starts on the node's data directory. A value lower than one seen before reveals a stale copy."""
     address: tuple[Annotated[str, Meta(max_length=HOST_BYTES_MAX)], U16]
     frame_bytes_max: U32
     """The largest frame payload that the node accepts."""
@@ -116,9 +106,7 @@ class PeerIdentity:
 
 @dataclass(slots=True, frozen=True)
 class Hello:
-    """The first message of a handshake, in which the dialer says who it is, which node it expects, and what the
-    connection is for.
-    """
+    """The dialer's first message: who it is, which node it expects, and what the connection is for."""
 
     identity: PeerIdentity
     target: Unsigned[NodeId]
@@ -131,9 +119,7 @@ class Hello:
 
 @dataclass(slots=True, frozen=True)
 class HelloReply:
-    """The message with which the accepting node accepts a handshake: its own identity and the chosen protocol
-    version.
-    """
+    """The acceptor's consent to a handshake, with the protocol version that it has chosen."""
 
     identity: PeerIdentity
     version: U16
@@ -143,9 +129,7 @@ class HelloReply:
 
 @dataclass(slots=True, frozen=True)
 class HelloRefusal:
-    """The message with which the accepting node refuses a handshake: a reason, and an explanation for the dialer's
-    log.
-    """
+    """The acceptor's refusal of a handshake. The explanation is for the dialer's log."""
 
     reason: HelloRefusalReason
     explanation: str
@@ -155,9 +139,7 @@ class HelloRefusal:
     """
 
     def as_error(self) -> RaftCacheError:
-        """Returns this refusal of a handshake as the dialer's exception: `UnsupportedVersion`, `Overloaded` if the peer
-        is busy, or else `IdentityMismatch`.
-        """
+        """Returns this refusal as the dialer's exception."""
         match self.reason:
             case HelloRefusalReason.VERSION:
                 return UnsupportedVersion(self.explanation)
@@ -181,14 +163,10 @@ def check_hello(
     has_reached: Callable[[BootPosition], bool] = lambda last_seen: True,
     level: int = BASE,
 ) -> HelloReply | HelloRefusal:
-    """Decides whether this node (`mine`) accepts the handshake of a node that has dialed it, and returns the reply or
-    the refusal to send. It refuses a wrong cluster or node, an incompatible release, and an old copy of a data
-    directory.
+    """Returns the reply or the refusal with which the acceptor (`mine`) answers `hello`.
 
-    `newest_incarnation` (a counter in the dialer's data directory that only grows) and `last_seen` (a process start and
-    log position) are what this node last saw of the dialer. `has_reached(position)` says whether this node's own data
-    directory has been at that position. `level` is the cluster's feature level, which the dialer's release must
-    support.
+    `newest_incarnation` and `last_seen` are what it last saw of the dialer. `has_reached(position)` says whether its
+    own data directory has been at that position. `level` is the cluster's feature level.
     """
     theirs = hello.identity
     version = min(hello.version_max, PROTOCOL_VERSION_MAX)
@@ -237,12 +215,10 @@ def check_hello(
 def check_hello_reply(
     reply: HelloReply, mine: PeerIdentity, expected: NodeId, newest_incarnation: int, *, level: int = BASE
 ) -> RaftCacheError | None:
-    """Checks the accepting node's reply to this node's handshake, and returns the error, or None if the reply is
-    acceptable. The dialer does not rely on the acceptor's checks.
+    """Returns the error for an unacceptable reply, or None. The dialer does not rely on the acceptor's checks.
 
-    `expected` is the node that was dialed. `newest_incarnation` is the highest value seen of a counter in its data
-    directory that only grows, so a lower one reveals a restored copy. `level` is the cluster's feature level, which its
-    release must support.
+    `expected` is the node that was dialed, and `newest_incarnation` the highest that was seen of it. `level` is the
+    cluster's feature level.
     """
     theirs = reply.identity
     if not PROTOCOL_VERSION_MIN <= reply.version <= PROTOCOL_VERSION_MAX:
@@ -264,9 +240,7 @@ def check_hello_reply(
 
 
 def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
-    """Returns the error message for a peer whose release is too old for the formats and features that the cluster has
-    enabled (its feature `level`).
-    """
+    """Returns the error message for a peer that is too old for the feature level `level`."""
     return (
         f"the cluster has feature level {level}, and the release of node {theirs.node} knows up to {theirs.feature_level}: "
         "start the newer release on that node again"
@@ -274,9 +248,7 @@ def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
 
 
 def stale_copy_message(node: NodeId, by: NodeId) -> str:
-    """Returns the message that tells the operator of `node` what to do, after the peer `by` has shown that the node
-    runs on an outdated copy of its data directory, such as a restored disk image.
-    """
+    """Returns the advice for the operator of `node`, which the peer `by` has shown to run on a stale copy."""
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has seen the node since the copy was made, and "
         "its later votes and writes are missing here. It must not run under that node id. Start it again: it "
@@ -287,9 +259,7 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
 
 
 def same_cluster(mine: PeerIdentity, theirs: PeerIdentity) -> bool:
-    """Returns whether both nodes belong to a cluster, and to the same one. If not, only the RPCs that create or join a
-    cluster pass between them.
-    """
+    """Returns whether both nodes belong to a cluster, and to the same one."""
     return mine.cluster == theirs.cluster != NO_CLUSTER
 
 

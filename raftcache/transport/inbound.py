@@ -79,8 +79,7 @@ class PeerListener:
         self._stopped = False
 
     async def start(self) -> Address:
-        """Starts listening, and returns the bound address. If port 0 was configured, the address has the port that the
-        system chose.
+        """Starts listening, and returns the bound address. Port 0 selects a free port.
 
         Raises: `ConfigError` if the address cannot be resolved; `OSError` if it cannot be bound.
         """
@@ -130,10 +129,7 @@ class PeerListener:
             accepted.housekeep()
 
     def drop_bootstrap_links(self) -> None:
-        """Ends the lasting connections that peers opened while this node had no cluster, on which only init and join
-        requests may pass. It is called when the node joins one, so that those peers dial again and handshake as
-        members.
-        """
+        """Ends the bootstrap-only links once this node has joined a cluster, so that their peers dial again as members."""
         for accepted in list(self._accepted):
             # The one-shot connection that told this node to join still waits for its response. It closes by itself.
             if accepted.bootstrap_only and accepted.purpose is not ConnectionPurpose.ONE_SHOT:
@@ -179,9 +175,8 @@ class PeerListener:
         return True
 
     def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """Handles a successful handshake with a node of this cluster. If the connection is a link (that node's one
-        lasting connection for Raft messages and RPCs), it replaces the older link, and this node's `PeerHandler` learns
-        that the peer is connected.
+        """Registers a link from a node of this cluster in place of its older one, and tells the handler. It ignores
+        connections for other purposes.
         """
         node = hello.identity.node
         if hello.purpose is ConnectionPurpose.LINK:
@@ -204,9 +199,7 @@ class PeerListener:
 
 
 class InboundConnection:
-    """One connection that a peer has dialed. It runs the accepting side of the handshake, then passes Raft messages,
-    requests and snapshot frames to their handlers and sends the responses.
-    """
+    """The `ConnectionOwner` of one connection that a peer has dialed."""
 
     def __init__(self, listener: PeerListener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
         settings = local.settings
@@ -217,9 +210,7 @@ class InboundConnection:
         self.boot_id = 0
         self.received_bytes_at_conflict = -1
         self._unconfirmed_hello: Hello | None = None
-        """The peer's HELLO, from our reply until the peer confirms that reply with a DURABLE frame; otherwise None.
-        Only links have this step.
-        """
+        """The HELLO of a link, from our reply until the peer confirms that with a DURABLE frame; otherwise None."""
         self._listener = listener
         self._local = local
         self._snapshots = snapshots
@@ -235,13 +226,9 @@ class InboundConnection:
         self._leaving = False
         """Whether this node has sent GOODBYE, and so ignores further requests."""
         self._handshake_rounds = 0
-        """The number of housekeeping rounds that have passed without a handshake. Bytes that trickle in do not reset
-        it.
-        """
+        """The housekeeping rounds that have passed without a handshake. Bytes that trickle in do not reset it."""
         self._bytes_sent = 0
-        """The bytes sent to the peer as of the last housekeeping round. It tells a slow reader from one that does not
-        read at all.
-        """
+        """The bytes sent as of the last housekeeping round. They tell a slow reader from one that does not read."""
         self.connection = PeerConnection(
             self,
             self._outbox,
@@ -259,10 +246,7 @@ class InboundConnection:
             connection.abort(Overloaded("too many connections of other nodes"))
 
     def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
-        """Dispatches a frame from the dialing peer: to the handshake until that is done, and then by its type (Raft
-        messages, request, ping, snapshot data, disk position or goodbye). Raises: `ProtocolError` if the frame does not
-        belong on this connection.
-        """
+        """Dispatches a frame. Raises: `ProtocolError` if it does not belong on this connection."""
         node = self.node
         if node is None:
             self._on_hello(connection, frame_type, bytes(payload))
@@ -296,10 +280,7 @@ class InboundConnection:
                 raise ProtocolError(f"node {node} sent a {frame_type.name} frame on a connection that it dialed")
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
-        """Cleans up after an accepted connection has closed: discards an incomplete snapshot, logs a protocol error,
-        and unregisters it. If a restarted peer broke off the handshake, it is recorded as running on an old copy of its
-        data directory.
-        """
+        """Cleans up. A restarted peer that broke off the handshake is recorded as running on a stale copy."""
         if self._snapshot is not None:
             self._snapshot.on_disconnected(error)
         if error is not None and not isinstance(error, OSError | Unavailable | Overloaded):
@@ -320,10 +301,7 @@ class InboundConnection:
     # --- The handshake ------------------------------------------------------------------------------------------------
 
     def _on_hello(self, connection: PeerConnection, frame_type: FrameType, payload: bytes) -> None:
-        """Handles the first frame of the connection: checks the peer's HELLO, and replies with HELLO_REPLY or REFUSE.
-
-        Raises: `ProtocolError` if the frame is not a well-formed HELLO.
-        """
+        """Answers the first frame with HELLO_REPLY or REFUSE. Raises: `ProtocolError` unless it is a valid HELLO."""
         if frame_type is not FrameType.HELLO:
             raise ProtocolError(f"a connection began with a {frame_type.name} frame")
         local = self._local
@@ -368,10 +346,7 @@ class InboundConnection:
             self._listener.on_handshake_done(self, hello)
 
     def _on_confirmation(self, node: NodeId, hello: Hello, frame_type: FrameType, payload: bytes) -> None:
-        """Completes the handshake with its third message, a DURABLE frame (the dialer's position on disk). With it the
-        dialer confirms that it has checked our reply, and does not run on an outdated copy of the data directory that
-        we saw before.
-        """
+        """Completes the handshake with the DURABLE frame by which the dialer confirms that it is no stale copy."""
         if frame_type is not FrameType.DURABLE:
             raise ProtocolError(f"node {node} sent a {frame_type.name} frame before the end of the handshake")
         self._unconfirmed_hello = None
@@ -379,9 +354,7 @@ class InboundConnection:
         self._on_durable(node, payload)
 
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
-        """Records how far the peer's log and votes are on its disk, as its DURABLE frame reports, so that an older copy
-        of its data directory can be refused later.
-        """
+        """Records how far the peer's disk is, so that a stale copy of it can be refused later."""
         if len(payload) != DURABLE.size:
             raise ProtocolError(f"node {node} sent a DURABLE frame of {len(payload)} bytes")
         log, votes = DURABLE.unpack(payload)
@@ -392,9 +365,7 @@ class InboundConnection:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def _on_request(self, node: NodeId, payload: memoryview) -> None:
-        """Passes a REQUEST frame to the handler, or refuses it if the peer is not in this cluster or has too many
-        requests in flight.
-        """
+        """Passes a request to the handler, unless the peer is not in this cluster or has too many in flight."""
         request_id, rpc_number, body = decode_request(payload)
         if request_id <= self._last_request_id:
             raise ProtocolError(f"node {node} sent request {request_id} after {self._last_request_id}")
@@ -454,9 +425,7 @@ class InboundConnection:
 
     @property
     def silent_ms(self) -> int:
-        """The milliseconds since the peer last sent a byte on this connection, in steps of the periodic timeout
-        check.
-        """
+        """The time since the peer last sent a byte, in steps of `housekeeping_ms`."""
         return self.connection.silent_rounds * self._local.settings.housekeeping_ms
 
     def flush(self) -> None:

@@ -101,9 +101,6 @@ class PeerSettings:
     """The patterns of `tls.node_names`, of which a peer's certificate must match one. If there are none, any name passes."""
 
     def __post_init__(self) -> None:
-        """Asserts that the idle timeout spans at least three pings and three timeout checks, and that the backoff
-        bounds are in order.
-        """
         assert self.ping_interval_ms * 3 <= self.idle_timeout_ms, (
             f"two lost pings of {self.ping_interval_ms} ms must fit into {self.idle_timeout_ms} ms"
         )
@@ -124,9 +121,7 @@ class PeerHandler(Protocol):
         ...
 
     def on_connected(self, node: NodeId, address: Address) -> None:
-        """Tells the handler that a link to or from `node` has come up. `address` is where that node wants to be
-        dialed.
-        """
+        """Tells the handler that a link to or from `node`, which wants to be dialed at `address`, has come up."""
         ...
 
     def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
@@ -136,9 +131,7 @@ class PeerHandler(Protocol):
         ...
 
     def on_address_learned(self, node: NodeId, address: Address) -> None:
-        """Tells the handler that a node of this cluster wants to be dialed at `address`. This was learned without a
-        lasting connection: from one that carried a single request, or from a refused handshake.
-        """
+        """Tells the handler the address of a member, as learned from a one-shot request or a refused handshake."""
         ...
 
     def on_disconnected(self, node: NodeId) -> None:
@@ -160,9 +153,8 @@ class PeerHandler(Protocol):
         ...
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
-        """Tells the handler that this node seems to run on an outdated copy of its data directory, such as a restored
-        disk image. The peer `by` has seen this node further along, in the process start that `boot_id` identifies; 0
-        means that another process with this node's id is connected to `by` now.
+        """Tells the handler that this node seems to run on a stale copy of its data directory. The peer `by` has seen
+        it further along, under `boot_id`; 0 means that another process with this node's id is connected to `by` now.
 
         The process must end before it votes or acknowledges anything, unless it works with a majority of the cluster.
         In that case `by` is the copy.
@@ -171,17 +163,13 @@ class PeerHandler(Protocol):
 
 
 class OwnBootIds(Protocol):
-    """The history of process starts on this node's data directory (`storage.boot_ids`), with which the handshake
-    detects an outdated copy of that directory. Each start draws a random number, its boot id.
-    """
+    """The boot ids of this node's data directory (`storage.boot_ids`)."""
 
     boot_id: int
     """The boot id of the running process."""
 
     def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this data directory's history includes the process start and log position at which a peer
-        last saw this node. If not, the directory is an outdated copy, such as a restored backup.
-        """
+        """Returns whether this data directory has been where a peer last saw it. If not, it is a stale copy."""
         ...
 
 
@@ -197,9 +185,7 @@ def ignore_report(name: str, **fields: object) -> None:
 
 
 class InboundLink(Protocol):
-    """The view of a peer's connection to this node that is needed to detect two running processes with the same node
-    id.
-    """
+    """The part of a peer's link to this node that is needed to detect two processes with the same node id."""
 
     boot_id: int
     """The boot id of the peer's process, or 0 if it has none yet."""
@@ -222,10 +208,7 @@ class Flushable(Protocol):
 
 
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
-    """Returns the identity that a node with these settings and ids presents in handshakes. `incarnation` is its data
-    directory's counter that reveals restored copies. `realm` is a name that is mixed into the cluster id, so that a
-    clone of the cluster under another name cannot connect.
-    """
+    """Returns the identity that a node presents in handshakes. See `LocalNode.realm` for `realm`."""
     address = settings.advertise or settings.listen
     return PeerIdentity(
         cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.limits.frame_bytes_max, NEWEST
@@ -234,9 +217,7 @@ def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarn
 
 @dataclass(slots=True)
 class LocalNode:
-    """The state that all peer connections of this node share: its identity and settings, what it last saw of each peer,
-    and which connections have frames to write. It also makes the handshake checks that need this state.
-    """
+    """The state that all peer connections of this node share, and the handshake checks that need it."""
 
     identity: PeerIdentity
     settings: PeerSettings
@@ -286,9 +267,6 @@ class LocalNode:
     """The event loop, cached at its first use, because each `get_running_loop` makes a system call."""
 
     def __post_init__(self) -> None:
-        """Creates the limit on the time that all connections together may spend on received frames in one event-loop
-        iteration.
-        """
         self.budget = SharedBudget(self.clock, self._call_soon)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
@@ -302,9 +280,7 @@ class LocalNode:
         return self.traffic.setdefault(node, PeerTraffic())
 
     def record_peer(self, theirs: PeerIdentity) -> None:
-        """Records a successful handshake with a node of this cluster. It forgets an earlier refusal of that node, and
-        notes how far its data directory has come, so that an older copy of it can be refused later.
-        """
+        """Records a successful handshake with a member, so that a stale copy of it can be refused later."""
         node = theirs.node
         self.refusals.pop(node, None)
         self.harmless_refusals.discard(node)
@@ -325,9 +301,7 @@ class LocalNode:
                 self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, position: BootPosition) -> None:
-        """Records how far the log and votes of the peer `node` are on its disk, and in which process start (boot id),
-        to recognize an older copy of its data directory later. Within one process start, the position never goes back.
-        """
+        """Records how far the disk of `node` is. Under one boot id, the position never goes back."""
         if position != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
             self.last_seen[node] = (
@@ -337,9 +311,7 @@ class LocalNode:
     # --- The handshake ------------------------------------------------------------------------------------------------
 
     def current_identity(self) -> PeerIdentity:
-        """Returns this node's identity for a handshake, with the id of this process start and how far its log and votes
-        are on disk now.
-        """
+        """Returns this node's identity, with its current boot id and disk position."""
         return (
             self.identity
             if self.boot_ids is None
@@ -351,9 +323,7 @@ class LocalNode:
         return Hello(self.current_identity(), target, purpose, self.last_seen.get(target, NEVER_SEEN))
 
     def check_hello(self, hello: Hello) -> HelloReply | HelloRefusal:
-        """Decides whether to accept the HELLO of a node that has dialed this one, and returns the reply or the refusal
-        to send.
-        """
+        """Returns the reply or the refusal for the HELLO of a node that has dialed this one."""
         theirs = hello.identity
         member = self.identity.cluster != NO_CLUSTER and hello.purpose is not ConnectionPurpose.ONE_SHOT
         if member and self.boot_ids is None:
@@ -409,16 +379,12 @@ class LocalNode:
         )
 
     def check_hello_reply(self, reply: HelloReply, expected: NodeId) -> RaftCacheError | None:
-        """Checks the handshake reply of a node that this one has dialed, and returns the error, or None if the reply is
-        acceptable.
-        """
+        """Returns the error if the reply of a dialed node is unacceptable, and otherwise None."""
         newest = self.incarnations.get(reply.identity.node, 0)
         return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
 
     def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this node's data directory has reached the process start (boot id) and the position on disk
-        at which a peer last saw it. If not, it is an outdated copy, such as a restored disk image.
-        """
+        """Returns whether this data directory has been where a peer last saw it. If not, it is a stale copy."""
         if self.boot_ids is None:
             return True
         number, log, votes = last_seen
@@ -430,8 +396,7 @@ class LocalNode:
         return log <= log_now and votes <= votes_now
 
     def check_stale_copy(self, last_seen: BootPosition, by: NodeId) -> RaftCacheError | None:
-        """Checks whether this node runs on an outdated copy of its data directory, given the process start and log
-        position at which the peer `by` last saw it. Returns None if this data directory has reached that position.
+        """Returns None if this data directory has reached the position at which the peer `by` last saw it.
 
         Otherwise it tells the handler, which usually ends the process. If the handler concludes that the peer is the
         copy, the error for the connection is returned.
@@ -456,22 +421,19 @@ class LocalNode:
         self.identity = replace(self.identity, address=address)
 
     def flush(self) -> None:
-        """Writes the queued frames of all connections that have some. What a socket does not take now is written when
-        it has drained.
-        """
+        """Writes the frames of all `dirty` connections. What a socket does not take now follows when it has drained."""
         dirty, self.dirty = self.dirty, []
         for flushable in dirty:
             flushable.flush()
 
     def flush_soon(self) -> None:
-        """Schedules one write of all connections' queued frames for the next event-loop iteration. RPC requests and
-        responses need it, because they may be queued when no flush of Raft messages is about to follow.
+        """Schedules a `flush` for the next event-loop iteration. RPCs need it, because they may be queued when no flush
+        of Raft messages is about to follow.
         """
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self._flush_now)
 
     def _flush_now(self) -> None:
-        """Writes the queued frames of all connections. It is the callback that `flush_soon` schedules."""
         self._flush_scheduled = False
         self.flush()

@@ -59,17 +59,12 @@ class PeerStatus:
 
 
 class PeerNetwork:
-    """A node's TCP connections to all other nodes. It sends Raft messages, RPC requests and snapshots, dials peers on
-    demand, and passes incoming traffic to the node's `PeerHandler`.
-    """
+    """A node's TCP connections to all other nodes, which it dials on demand."""
 
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
     ) -> None:
-        """Creates the network without opening a socket. `address_of` returns a peer's address at each dial, and
-        `begin_snapshot` the destination of each incoming snapshot. A cluster member refuses lasting connections from
-        its peers until `enable_membership` is called.
-        """
+        """Opens no socket. A member of a cluster refuses links until `enable_membership` is called."""
         self._local = local
         self._address_of = address_of
         self._links: dict[NodeId, OutboundLink] = {}
@@ -80,8 +75,7 @@ class PeerNetwork:
         self._housekeeping: asyncio.TimerHandle | None = None
 
     async def start(self, tasks: asyncio.TaskGroup) -> Address:
-        """Starts listening and the periodic housekeeping, and returns the bound address. If port 0 was configured, the
-        address has the port that the system chose.
+        """Starts listening and housekeeping, and returns the bound address. Port 0 selects a free port.
 
         Raises: `ConfigError` if the address cannot be resolved; `OSError` if it cannot be bound.
         """
@@ -132,9 +126,7 @@ class PeerNetwork:
         link.send(shard, message)
 
     def flush(self) -> None:
-        """Writes the queued messages, with one write per peer and urgent messages first. Peers without a connection are
-        dialed.
-        """
+        """Writes the queued messages, with one write per peer. Peers without a connection are dialed."""
         if self._local.dirty:
             self._local.flush()
 
@@ -170,9 +162,7 @@ class PeerNetwork:
         on_done: Callable[[bool], None],
         rate_limit: RateLimit | None = None,
     ) -> None:
-        """Streams a Raft snapshot, whose bytes come from `source`, to a follower on `node`. `on_done` is called once,
-        later, with whether the receiver has verified and stored it.
-        """
+        """Streams a snapshot to `node`. `on_done` is called once, later, with whether it was verified and stored."""
         self._outgoing_snapshots.send(node, shard, message, source, on_done, rate_limit)
 
     def connected(self, node: NodeId) -> bool:
@@ -187,9 +177,7 @@ class PeerNetwork:
         return self._outgoing_snapshots.connect_failed_recently(node)
 
     def is_backing_off(self, node: NodeId) -> bool:
-        """Returns whether the link to `node` has just failed and waits before it dials again. Requests are refused at
-        once meanwhile.
-        """
+        """Returns whether the link to `node` waits to dial again. Requests are refused at once meanwhile."""
         link = self._links.get(node)
         return link is not None and link.state is LinkState.BACKOFF
 
@@ -231,27 +219,18 @@ class PeerNetwork:
     def enable_membership(
         self, boot_ids: OwnBootIds, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        """Lets this node handshake as a member of its cluster. It is called once the log is open.
-
-        The arguments let the handshake refuse outdated copies of a data directory, and releases that are too old.
-        `boot_ids` is this directory's history of process starts. `durable` returns how far log and votes are on disk
-        now, and `feature_level` the version of the formats that the cluster has enabled.
-        """
+        """Lets this node handshake as a member, once its log is open. See `LocalNode` for the arguments."""
         self._local.boot_ids, self._local.durable, self._local.feature_level = boot_ids, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        """Dials each of `nodes` whose connection is idle, even with nothing to send. The handshake tells the peer of
-        this process start, so that it will refuse an older copy of this node's data directory.
-        """
+        """Dials each of `nodes` whose link is idle, so that it learns this node's boot id and can refuse a stale copy."""
         for node in nodes:
             link = self._links.get(node) or self._create_link(node)
             if link.state is LinkState.IDLE:
                 link.flush()
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        """Records that this node has joined `cluster`. Links from before are dropped, so that their peers handshake
-        with it again as a member.
-        """
+        """Records that this node has joined `cluster`, and drops the earlier links, so that they handshake again."""
         self._local.set_cluster(cluster)
         self._listener.drop_bootstrap_links()
         for link in self._links.values():
@@ -273,9 +252,7 @@ class PeerNetwork:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _create_link(self, node: NodeId) -> OutboundLink:
-        """Creates, registers and returns this node's outgoing connection to `node`, which dials only when there is
-        something to send.
-        """
+        """Creates and registers the link to `node`, without dialing."""
         assert node not in (ANY_NODE, self._local.identity.node), (
             f"node {node} does not talk to itself over the network"
         )
@@ -283,7 +260,7 @@ class PeerNetwork:
         return link
 
     def _end_one_shot(self, link: OutboundLink) -> None:
-        """Closes and forgets a connection that was opened for a single request, once that request has ended."""
+        """Closes and forgets a one-shot link whose request has ended."""
         link.close("the one-shot request has ended")
         self._one_shot_links.discard(link)
 
@@ -294,14 +271,11 @@ class PeerNetwork:
             link.reset_backoff()
 
     def _schedule_housekeeping(self) -> None:
-        """Sets the timer for the next periodic check of all connections' timeouts and pings."""
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(self._local.settings.housekeeping_ms * NS_PER_MS / 1e9, self._housekeep)
 
     def _housekeep(self) -> None:
-        """Lets every connection check its timeouts and send its pings, lets the node's handler do its periodic work,
-        and schedules the next round.
-        """
+        """Runs the periodic work of all connections and of the handler, and schedules the next round."""
         now_ns = self._local.clock.monotonic_ns()
         for link in (*self._links.values(), *self._one_shot_links):
             link.housekeep(now_ns)

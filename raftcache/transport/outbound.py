@@ -81,8 +81,7 @@ class LinkState(IntEnum):
 
 
 class OutboundLink:
-    """The connection that this node dials to one peer, with its send queues and its requests in flight. It dials on
-    demand, and backs off after failures.
+    """The link to one peer, with its send queues and its requests in flight.
 
     With `node` set to `ANY_NODE` it is a one-shot link, which carries one request to whichever node has the address.
     """
@@ -133,17 +132,13 @@ class OutboundLink:
         self._sent_durable: tuple[int, int] | None = None
         """The durable position of this node that was last sent to the peer, or None if none was sent yet."""
         self._duplicate_since_ns = 0
-        """The time since which the peer refuses this node because another process with the same node id is connected to
-        it; 0 if it does not.
-        """
+        """The time since which the peer refuses this node with `DUPLICATE_NODE`; 0 if it does not."""
         self._closed = False
 
     # --- Called by the node -------------------------------------------------------------------------------------------
 
     def send(self, shard: ShardId, message: Message) -> None:
-        """Queues a Raft message until the next `flush`. The message is dropped and counted if the link is down or its
-        queue is full.
-        """
+        """Queues a Raft message until the next `flush`, or drops and counts it if the link is down or full."""
         state = self.state
         if state is LinkState.UP or (state <= LinkState.DIALING and type(message) is not AppendEntries):
             if not self.bootstrap_only and self.outbox.add_message(shard, message):
@@ -156,9 +151,7 @@ class OutboundLink:
             self._mark_dirty()
 
     def request(self, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
-        """Queues an RPC request. `on_reply` is called once, and never from inside this call, with the response or an
-        error.
-        """
+        """Queues an RPC request. `on_reply` is never called from inside this call."""
         refused = self._refusal(rpc_number, payload)
         if refused is None:
             try:
@@ -192,9 +185,7 @@ class OutboundLink:
         return request_too_large(self._peer, size, size_max) if size > size_max else None
 
     def flush(self) -> None:
-        """Writes the queued frames if the link is up, or starts dialing if it is idle. It also tells the handler if
-        messages were dropped.
-        """
+        """Writes the queued frames, or dials if the link is idle. It also tells the handler of dropped messages."""
         self._dirty = False
         if self._dropped:
             self._dropped = False
@@ -208,11 +199,10 @@ class OutboundLink:
             self._dial_task = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
 
     def _queue_durable_position(self) -> bool:
-        """Queues a DURABLE frame, which tells the peer how far this node's log and votes are on disk, if that has
-        changed since the last one. Returns whether it queued a frame.
+        """Queues a DURABLE frame if this node's disk position has changed, and returns whether it did.
 
         The frame is sent before all messages. A peer that gets a vote or an acknowledgement can therefore recognize a
-        later copy of this data directory that lacks it.
+        stale copy of this data directory that lacks it.
         """
         if self._sent_durable is None or (durable := self._local.durable()) == self._sent_durable:
             return False
@@ -227,18 +217,14 @@ class OutboundLink:
             self._local.dirty.append(self)
 
     def reset_backoff(self) -> None:
-        """Ends the backoff, so that the next message dials at once. It is called when the peer has dialed this node,
-        and so is alive.
-        """
+        """Ends the backoff, because the peer has dialed this node and so is alive."""
         self._failures = 0
         if self._backoff_timer is not None:
             self._backoff_timer.cancel()
             self._end_backoff()
 
     def housekeep(self, now_ns: int) -> None:
-        """Does the periodic work: fails requests past their deadline, sends pings, and closes the connection if the
-        peer is silent for too long.
-        """
+        """Expires requests, sends pings, and closes the connection if the peer is silent for too long."""
         self._in_flight.expire(now_ns)
         if self.outbox.messages_too_large != self._too_large_reported:
             self._too_large_reported = self.outbox.messages_too_large
@@ -300,9 +286,7 @@ class OutboundLink:
     # --- Dialing --------------------------------------------------------------------------------------------------------
 
     async def _dial(self) -> None:
-        """Makes one attempt to connect and handshake, within `dial_timeout_ms`. Afterwards the link is up, or in
-        backoff.
-        """
+        """Tries once to connect and handshake, within `dial_timeout_ms`. The link is then up, or in backoff."""
         local = self._local
         loop = asyncio.get_running_loop()
         connection = PeerConnection(
@@ -348,9 +332,7 @@ class OutboundLink:
                 self._handshake = None
 
     def _dial_failed(self, connection: PeerConnection, error: Exception) -> None:
-        """Handles a failed attempt to connect or handshake: drops the connection, logs the reason if it is new, notes
-        whether another node has the address, and starts the backoff.
-        """
+        """Drops the connection, reports the reason if it is new, and starts the backoff."""
         if self.state is not LinkState.DIALING:
             return  # The handshake succeeded in the same instant as the timeout expired.
         connection.abort(None)
@@ -395,9 +377,7 @@ class OutboundLink:
         self.state = LinkState.IDLE
 
     def _check_idle(self) -> None:
-        """Calls the `on_idle` callback, once, when no request is in flight any more. A link that was opened for a
-        single request has this callback, which closes it.
-        """
+        """Calls a one-shot link's `on_idle`, once, when its request has ended."""
         if self._on_idle is not None and not self._in_flight:
             on_idle, self._on_idle = self._on_idle, None
             on_idle()
@@ -408,10 +388,7 @@ class OutboundLink:
         """Ignores the news that the socket is open, because `_dial` itself begins the handshake."""
 
     def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
-        """Handles a frame from the dialed peer: its handshake reply, an RPC response, the echo of a ping, or its
-        GOODBYE, after which the connection closes once the owed responses have arrived. Raises: `ProtocolError` for any
-        other frame.
-        """
+        """Handles a handshake reply, RESPONSE, PONG or GOODBYE. Raises: `ProtocolError` for any other frame."""
         if self.state is LinkState.DIALING:
             self._on_handshake_frame(connection, frame_type, bytes(payload))
             return
@@ -461,9 +438,8 @@ class OutboundLink:
         self._establish(connection, reply)
 
     def _on_duplicate_node(self, explanation: str) -> None:
-        """Handles a peer's refusal of the handshake on the ground that another process with this node's id is connected
-        to it. The peer soon forgets a dead process. If the refusals persist, that process is the real node, and this
-        one is reported as running on a copy of its data directory.
+        """Reports this node as a copy if a peer's `DUPLICATE_NODE` refusals persist: it would soon forget a dead
+        process.
         """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns
@@ -474,9 +450,7 @@ class OutboundLink:
             self._local.handler.on_stale_copy(explanation, self.node, 0)
 
     def _establish(self, connection: PeerConnection, reply: HelloReply) -> None:
-        """Brings the link up after a successful handshake: resets the backoff, fails the requests that this peer cannot
-        accept, and starts writing the queued frames.
-        """
+        """Brings the link up, fails the requests that this peer cannot accept, and writes the queued frames."""
         local = self._local
         theirs = reply.identity
         self.bootstrap_only = not same_cluster(local.identity, theirs)
@@ -510,9 +484,7 @@ class OutboundLink:
         connection.write_pending()
 
     def _on_pong(self, payload: memoryview) -> None:
-        """Updates the smoothed round-trip time from the peer's echo of a ping. Raises: `ProtocolError` if no such ping
-        is outstanding.
-        """
+        """Updates the round-trip time. Raises: `ProtocolError` if no such ping is outstanding."""
         if len(payload) != PING.size or PING.unpack(payload)[0] != self._ping_sent_ns or not self._ping_pending:
             raise ProtocolError(f"{self._peer} echoed a ping that was not sent")
         self._ping_pending = False
@@ -523,9 +495,7 @@ class OutboundLink:
         )
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
-        """Handles the end of the dialed connection. During the handshake it fails the dial; afterwards it fails the
-        requests in flight, starts the backoff, and reports the peer as disconnected.
-        """
+        """Fails the dial during the handshake. Later it starts the backoff, and reports the peer as disconnected."""
         if connection is not self._connection:
             return
         handshake = self._handshake

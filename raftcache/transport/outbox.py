@@ -63,9 +63,7 @@ class RpcFrame:
 
 
 class Outbox:
-    """The bounded send queues of one peer connection. Urgent Raft messages are written first; RPC frames and Appends
-    share the remaining bandwidth.
-    """
+    """The three send queues of one peer connection."""
 
     __slots__ = (
         "_bulk",
@@ -108,9 +106,7 @@ class Outbox:
     # --- In -----------------------------------------------------------------------------------------------------------
 
     def add_message(self, shard: ShardId, message: Message) -> bool:
-        """Encodes and queues a Raft message. Returns False, and drops it, if its queue is full or it does not fit into
-        a frame.
-        """
+        """Queues a Raft message. Returns False, and drops it, if its queue is full or it fits into no frame."""
         if type(message) is AppendEntries:
             return self._add_append(encode_append(shard, message))
         encoded = encode_message(shard, message)
@@ -143,9 +139,7 @@ class Outbox:
         return True
 
     def add_control(self, frame_type: FrameType, payload: bytes) -> None:
-        """Queues a control frame, such as a ping, that leaves before all messages. A DURABLE frame (this node's
-        position on disk) replaces an older one that still waits.
-        """
+        """Queues a frame that leaves before all messages. A DURABLE frame replaces an older one that still waits."""
         if self._control and frame_type is FrameType.DURABLE:
             self._control = [each for each in self._control if each[0] is not frame_type]
         self._control.append((frame_type, payload))
@@ -202,9 +196,7 @@ class Outbox:
         return self._rpc_bytes
 
     def take(self, bytes_wanted: int) -> bytearray:
-        """Removes the next frames from the queues, and returns their bytes: all urgent messages, then RPC frames and
-        Appends alternately until about `bytes_wanted` is reached.
-        """
+        """Removes and returns all urgent frames, and others until there are about `bytes_wanted`."""
         writer = FrameWriter()
         for frame_type, payload in self._control:
             writer.add(frame_type, [payload], len(payload))
@@ -249,9 +241,7 @@ class Outbox:
         return self._urgent
 
     def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
-        """Moves queued RPC frames into `writer` until it holds `size_wanted` bytes, and marks them as sent. Cancelled
-        frames are dropped.
-        """
+        """Moves RPC frames into `writer` until it holds `size_wanted` bytes. Cancelled ones are dropped."""
         frames = self._rpc_frames
         while frames and writer.size < size_wanted:
             frame = frames.popleft()
@@ -262,9 +252,7 @@ class Outbox:
             writer.add(frame.frame_type, frame.buffers, frame.size)
 
     def _take_bulk(self, writer: FrameWriter) -> None:
-        """Moves queued Appends into `writer` as one frame: at least one, and more while they fit into
-        `QUANTUM_BYTES`.
-        """
+        """Moves Appends into `writer` as one frame: at least one, and more while they fit into `QUANTUM_BYTES`."""
         bulk = self._bulk
         messages: list[bytes] = []
         size, count = SECTION_HEAD_BYTES, 0

@@ -43,9 +43,7 @@ RESPONSE_BYTES_MAX = 128 << 20
 
 
 class ResponseStatus(IntEnum):
-    """The status byte of a RESPONSE frame: what the receiver did with the request. The values are part of the wire
-    format.
-    """
+    """What the receiver did with a request. The values are part of the wire format."""
 
     OK = 0
     """The request was served, and the payload is its response."""
@@ -68,16 +66,12 @@ _STATUSES = list(ResponseStatus)
 
 
 def encode_request(request_id: int, rpc_number: int, payload: bytes) -> RpcFrame:
-    """Returns the REQUEST frame that asks a peer to run the RPC `rpc_number` on `payload`. The response will carry the
-    same `request_id`.
-    """
+    """Returns a REQUEST frame. The response will carry the same `request_id`."""
     return RpcFrame(FrameType.REQUEST, [_REQUEST.pack(request_id, rpc_number), payload])
 
 
 def decode_request(payload: Payload) -> tuple[int, int, bytes]:
-    """Returns the request id, the RPC number and the body of a REQUEST frame. Raises: `ProtocolError` if it is too
-    short.
-    """
+    """Returns the id, the RPC number and the body of a request. Raises: `ProtocolError` if it is too short."""
     if len(payload) < _REQUEST.size:
         raise ProtocolError(f"a request of {len(payload)} bytes has no head")
     request_id, rpc_number = _REQUEST.unpack_from(payload)
@@ -90,9 +84,7 @@ def encode_response(request_id: int, status: ResponseStatus, payload: bytes) -> 
 
 
 def decode_response(payload: Payload) -> tuple[int, ResponseStatus, bytes]:
-    """Returns the request id, the status and the body of a RESPONSE frame. Raises: `ProtocolError` if it is
-    malformed.
-    """
+    """Returns the request id, the status and the body of a response. Raises: `ProtocolError` if it is malformed."""
     if len(payload) < _RESPONSE.size:
         raise ProtocolError(f"a response of {len(payload)} bytes has no head")
     request_id, number = _RESPONSE.unpack_from(payload)
@@ -116,16 +108,12 @@ def decode_error(body: bytes) -> RaftCacheError:
 
 
 def encode_goodbye(last_request_id: int) -> bytes:
-    """Returns the payload of the GOODBYE frame, with which a node that closes a connection names the last request that
-    it will still respond to.
-    """
+    """Returns the payload of a GOODBYE frame."""
     return _GOODBYE.pack(last_request_id)
 
 
 def decode_goodbye(payload: Payload) -> int:
-    """Returns the id of the last request that the departing peer will respond to. Raises: `ProtocolError` if the
-    payload has the wrong size.
-    """
+    """Returns the id of the last request that will get a response. Raises: `ProtocolError` for a wrong size."""
     if len(payload) != _GOODBYE.size:
         raise ProtocolError(f"a goodbye has {len(payload)} bytes, not {_GOODBYE.size}")
     last_request_id: int = _GOODBYE.unpack(payload)[0]
@@ -145,9 +133,7 @@ class _InFlightRequest:
 
 
 class InFlightRequests:
-    """The requests to one peer that wait for a response, with their callbacks and deadlines. Request ids increase and
-    are never reused on a link.
-    """
+    """The requests to one peer that wait for a response. Their ids increase, and are never reused on a link."""
 
     def __init__(self, peer: str, *, count_max: int) -> None:
         self._peer = peer
@@ -160,9 +146,7 @@ class InFlightRequests:
         return len(self._waiting)
 
     def add(self, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> RpcFrame:
-        """Registers a new request, and returns the frame that the caller must queue. Raises: `Overloaded` if too many
-        requests are in flight.
-        """
+        """Registers a request, and returns its frame to queue. Raises: `Overloaded` if too many are in flight."""
         if len(self._waiting) >= self._count_max:
             raise Overloaded(
                 f"{len(self._waiting)} requests to {self._peer} are in flight, the most that are allowed",
@@ -174,9 +158,7 @@ class InFlightRequests:
         return frame
 
     def forget_last(self) -> None:
-        """Removes the request that was added last, without calling its callback. It is used when the send queue had no
-        space for it.
-        """
+        """Undoes the last `add` without calling its callback, because the send queue was full."""
         self._waiting.pop(self._last_id)
 
     def on_response(self, payload: Payload) -> None:
@@ -214,9 +196,7 @@ class InFlightRequests:
                 )
 
     def _on_part(self, request_id: int, part: bytes) -> None:
-        """Buffers one part of a response that spans several frames, unless its request has already ended. Raises:
-        `ProtocolError` if the parts exceed `RESPONSE_BYTES_MAX`.
-        """
+        """Buffers one part of a response. Raises: `ProtocolError` if the parts exceed `RESPONSE_BYTES_MAX`."""
         waiting = self._waiting.get(request_id)
         if waiting is None:
             return
@@ -229,18 +209,14 @@ class InFlightRequests:
             )
 
     def on_goodbye(self, last_request_id: int) -> None:
-        """Fails the requests after `last_request_id` with the definite error `Unavailable`: the peer is shutting down,
-        and will not serve them.
-        """
+        """Fails the requests after `last_request_id` with `Unavailable`, because the peer will not serve them."""
         refused = [self._waiting.pop(n) for n in list(self._waiting) if n > last_request_id]
         for waiting in refused:
             waiting.frame.cancelled = True
             waiting.on_reply(Unavailable(f"{self._peer} is shutting down and did not take the request"))
 
     def expire(self, now_ns: int) -> None:
-        """Fails the requests whose deadline has passed: with `OutcomeUnknown` if they were sent, and with
-        `DeadlineExpired` if not.
-        """
+        """Fails the overdue requests: with `OutcomeUnknown` if they were sent, and with `DeadlineExpired` if not."""
         if not self._waiting:
             return
         expired = [n for n, waiting in self._waiting.items() if waiting.deadline_ns <= now_ns]

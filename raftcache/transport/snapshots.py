@@ -63,7 +63,7 @@ chunk, and the node's own limit applies as well.
 
 
 class SnapshotSource(Protocol):
-    """A saved copy of a replica's state that is read chunk by chunk, to be sent to a follower as a Raft snapshot."""
+    """A snapshot that is read chunk by chunk for sending."""
 
     @property
     def size(self) -> int:
@@ -85,9 +85,7 @@ class SnapshotSink(Protocol):
     """The destination of a snapshot that is being received. All its methods are called on the event loop."""
 
     def add(self, chunk: bytes) -> None:
-        """Stores the next chunk of the snapshot. Raises: `RaftCacheError` if it cannot; the transfer is then
-        aborted.
-        """
+        """Stores the next chunk. Raises: `RaftCacheError` if it cannot, which aborts the transfer."""
         ...
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
@@ -97,9 +95,7 @@ class SnapshotSink(Protocol):
         ...
 
     def finish(self, done: Callable[[bool], None]) -> None:
-        """Verifies the snapshot after its last chunk, and calls `done`, now or later, with whether it is intact and
-        stored.
-        """
+        """Verifies the complete snapshot, and calls `done`, now or later, with whether it is intact and stored."""
         ...
 
     def abort(self) -> None:
@@ -147,9 +143,7 @@ class IncomingSnapshots:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether this node may begin to receive one more snapshot without exceeding its limit of concurrent
-        transfers.
-        """
+        """Whether this node may begin to receive one more snapshot."""
         return len(self._streams) < self._count_max
 
     def begin(
@@ -178,9 +172,7 @@ class IncomingSnapshots:
 
 
 class SnapshotReceiver:
-    """The receiving end of one snapshot transfer. It checks the frames, passes the chunks to a `SnapshotSink`, and
-    sends the result.
-    """
+    """The receiving end of one transfer. It checks the frames, feeds a `SnapshotSink`, and sends the result."""
 
     def __init__(self, owner: IncomingSnapshots, node: NodeId, connection: PeerConnection) -> None:
         self.node = node
@@ -195,9 +187,7 @@ class SnapshotReceiver:
         """Whether all bytes have arrived, and the sink is verifying them."""
 
     def on_frame(self, frame_type: FrameType, payload: bytes) -> None:
-        """Handles a SNAPSHOT_BEGIN, SNAPSHOT_CHUNK or SNAPSHOT_END frame. Raises: `ProtocolError` if it is malformed or
-        out of order.
-        """
+        """Handles a frame of the sender. Raises: `ProtocolError` if it is malformed or out of order."""
         if self._verifying:
             raise ProtocolError(f"node {self.node} sent a {frame_type.name} frame after the snapshot's end")
         match frame_type:
@@ -209,9 +199,7 @@ class SnapshotReceiver:
                 self._on_end(payload)
 
     def _on_begin(self, payload: bytes) -> None:
-        """Handles the frame that announces a snapshot: asks the node for a sink to store it in, or refuses the transfer
-        with the node's reason. Raises: `ProtocolError` if a snapshot is already being received.
-        """
+        """Asks the node for a sink, or passes its refusal on. Raises: `ProtocolError` for a second snapshot."""
         if self._sink is not None:
             raise ProtocolError(f"node {self.node} began a second snapshot on one connection")
         begin = SNAPSHOT_BEGIN.decode(payload)
@@ -230,9 +218,7 @@ class SnapshotReceiver:
         return self._sink
 
     def _on_chunk(self, chunk: bytes) -> None:
-        """Adds the next chunk of the snapshot to the running checksum and to storage, and pauses reading while the disk
-        lags. Raises: `ProtocolError` if more bytes arrive than were announced.
-        """
+        """Stores a chunk, and pauses while the disk lags. Raises: `ProtocolError` beyond the announced size."""
         sink = self._require_sink()
         self._bytes_left -= len(chunk)
         if self._bytes_left < 0:
@@ -248,9 +234,7 @@ class SnapshotReceiver:
             self.fail(error.message)
 
     def _on_end(self, payload: bytes) -> None:
-        """Handles the last frame of a snapshot: fails the transfer if its checksum differs, and otherwise lets storage
-        verify the snapshot. Raises: `ProtocolError` if bytes are missing.
-        """
+        """Compares the checksum, and has the sink verify the snapshot. Raises: `ProtocolError` if bytes are missing."""
         sink = self._require_sink()
         if self._bytes_left or len(payload) != _CHECKSUM.size:
             raise ProtocolError(f"node {self.node} ended a snapshot {self._bytes_left} bytes before its end")
@@ -270,9 +254,7 @@ class SnapshotReceiver:
         self._connection.close()
 
     def fail(self, why: str) -> None:
-        """Aborts the transfer: sends the reason `why` to the sender, closes the connection, and discards what was
-        received.
-        """
+        """Aborts the transfer, and tells the sender `why`."""
         self._connection.write_frame(FrameType.SNAPSHOT_RESULT, b"\0" + why.encode()[:1024])
         self._connection.close()
         self._abort_sink()
@@ -282,9 +264,7 @@ class SnapshotReceiver:
         self._abort_sink()
 
     def _abort_sink(self) -> None:
-        """Discards the partly received snapshot and unregisters the transfer. A complete snapshot that is being
-        verified is left alone.
-        """
+        """Discards the snapshot and unregisters the transfer, unless it is complete and being verified."""
         sink, self._sink = self._sink, None
         if not self._verifying:
             self._owner.remove(self)
@@ -358,9 +338,7 @@ class OutgoingSnapshots:
         on_done: Callable[[bool], None],
         rate_limit: RateLimit | None,
     ) -> None:
-        """Sends one snapshot to `node`, logs a failure instead of raising it, and calls `on_done` with whether the
-        receiver has verified it. It also records whether the receiver replied to the handshake at all.
-        """
+        """Sends one snapshot, reports a failure instead of raising it, and calls `on_done`."""
         verified = replied = False
 
         def on_handshake() -> None:
@@ -438,9 +416,7 @@ async def send_snapshot(
 
 
 def _configure_connection(writer: asyncio.StreamWriter, settings: PeerSettings) -> None:
-    """Sets the socket options and buffer limits of a newly dialed snapshot connection and, with TLS, checks the
-    receiver's certificate.
-    """
+    """Sets the socket options and buffer limits and, with TLS, checks the receiver's certificate."""
     require_open(writer)
     set_socket_options(writer.get_extra_info("socket"), settings.idle_timeout_ms)
     writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
