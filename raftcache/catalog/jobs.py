@@ -42,9 +42,7 @@ class ReplicaChangeSpec(Struct, frozen=True, tag="replicas"):
 
     shard: ShardId
     action: str
-    """`add`, `remove`, `move`, `promote`, or `rebuild`, which replaces a stopped voter by a new replica on the same
-    node.
-    """
+    """`add`, `remove`, `move`, `promote`, or `rebuild`, which replaces a stopped voter on its own node."""
     node: NodeId
     """The node that holds the replica, or that gets it if the action is `add`."""
     target: NodeId | None = None
@@ -56,9 +54,6 @@ class ReplicaChangeSpec(Struct, frozen=True, tag="replicas"):
         return self.node if self.action in ("add", "promote", "rebuild") else self.target
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `move shard 3 from n1 to n2`. `name_of` gives a node's
-        name.
-        """
         if self.target is not None:
             return f"move shard {self.shard} from {name_of(self.node)} to {name_of(self.target)}"
         return f"{self.action} a replica of shard {self.shard} on {name_of(self.node)}"
@@ -72,7 +67,6 @@ class SplitSpec(Struct, frozen=True, tag="split"):
     """The first slot of the second new shard. The first new shard gets the slots below it."""
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `split shard 3 at slot 4096`. It names no nodes."""
         return f"split shard {self.shard} at slot {self.at}"
 
 
@@ -85,19 +79,15 @@ class ReplicaCountSpec(Struct, frozen=True, tag="replica-count"):
     replicas: int
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `bring every shard to 5 replicas`."""
         return f"bring every shard to {self.replicas} replica{'s' if self.replicas > 1 else ''}"
 
 
 class DrainSpec(Struct, frozen=True, tag="drain"):
-    """The spec of a job that drains nodes: they give up their leaderships and get no new replicas until they are
-    undrained.
-    """
+    """The spec of a job that drains nodes: they give up their leaderships and get no new replicas."""
 
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `drain n1, n2`. `name_of` gives a node's name."""
         return f"drain {format_nodes(self.nodes, name_of)}"
 
 
@@ -107,7 +97,6 @@ class UndrainSpec(Struct, frozen=True, tag="undrain"):
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `undrain n1, n2`. `name_of` gives a node's name."""
         return f"undrain {format_nodes(self.nodes, name_of)}"
 
 
@@ -118,7 +107,6 @@ class LabelSpec(Struct, frozen=True, tag="label"):
     labels: dict[str, str]
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `label n1: zone=a`. `name_of` gives a node's name."""
         labels = " ".join(f"{name}={value}" for name, value in sorted(self.labels.items()))
         return f"label {format_nodes(self.nodes, name_of)}: {labels}"
 
@@ -129,7 +117,6 @@ class DecommissionSpec(Struct, frozen=True, tag="decommission"):
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `decommission n1, n2`. `name_of` gives a node's name."""
         return f"decommission {format_nodes(self.nodes, name_of)}"
 
 
@@ -145,14 +132,11 @@ class ReplaceSpec(Struct, frozen=True, tag="replace"):
         return (self.node,)
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators, such as `replace n1 by n4`. `name_of` gives a node's name."""
         return f"replace {name_of(self.node)} by {name_of(self.successor)}"
 
 
 class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
-    """The spec and progress of a job that restarts or upgrades all nodes, one host at a time. A CLI command drives
-    it.
-    """
+    """The spec and progress of a job in which a CLI command restarts or upgrades all nodes, one host at a time."""
 
     release: str
     """The version that all nodes are to run afterwards. It is empty for a plain restart."""
@@ -164,7 +148,6 @@ class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
     """Whether the driving command has stopped, so that another one may continue the job."""
 
     def describe(self, name_of: NameOf) -> str:
-        """Returns the job's description for operators: `upgrade to RELEASE` or `restart all nodes`."""
         return f"upgrade to {self.release}" if self.release else "restart all nodes"
 
 
@@ -180,7 +163,7 @@ JobSpec = (
     | RestoreSpec
     | RollingRestartSpec
 )
-"""What a job is to achieve. There is one class for each kind of job, and its tag is the name of that kind."""
+"""What a job is to achieve. A spec's tag names the kind of job, and its `describe` returns the text for operators."""
 
 
 class JobState(StrEnum):
@@ -218,8 +201,7 @@ OPERATOR: Final = JobOrigin()
 
 @dataclass(slots=True, frozen=True)
 class Job:
-    """The record of one change of the cluster, such as a replica move or a decommission: what is wanted, by whom, and
-    how far it is.
+    """What is wanted of the cluster, by whom, and how far the change is.
 
     Times are in milliseconds since 1970, by the wall clock of the node that wrote them.
     """
@@ -227,9 +209,7 @@ class Job:
     id: int
     spec: JobSpec
     what: str
-    """A description of the job for people. It is stored, because the names in it are forgotten when their nodes leave
-    the cluster.
-    """
+    """A description for people. It is stored, because the names of nodes are forgotten when they leave."""
     origin: JobOrigin
     state: JobState
     submitted_ms: int
@@ -237,9 +217,7 @@ class Job:
     """When the job last made progress, or 0 if it has made none yet."""
     ended_ms: int = 0
     done: int = 0
-    """How many of the job's `total` parts are done. A part is a replica, a shard, a leadership, a node or a stage, depending on
-    the kind of job.
-    """
+    """How many of the `total` parts are done: replicas, shards, leaderships, nodes or stages, by the kind of job."""
     total: int = 1
     note: str = ""
     """What an open job is waiting for, or why a job was cancelled or has failed."""
@@ -253,7 +231,7 @@ class Job:
 
     @property
     def is_open(self) -> bool:
-        """Whether the job has not ended yet: it is queued, running or being cancelled."""
+        """Whether the job has not ended yet."""
         return self.state in (JobState.QUEUED, JobState.RUNNING, JobState.CANCELLING)
 
     def is_stalled(self, now_ms: int) -> bool:
@@ -261,9 +239,7 @@ class Job:
         return self.is_open and now_ms - (self.progressed_ms or self.submitted_ms) >= STALLED_MS
 
     def with_progress(self, now_ms: int, *, left: int, waits_for: str) -> "Job":
-        """Returns a copy of the job in the running state, with updated progress for operators: `left` parts, such as
-        replicas to move, remain, and `waits_for` says what it is waiting for.
-        """
+        """Returns the job as running, with `left` parts remaining and with `waits_for` as its note."""
         total = max(self.total, left)
         progressed = self.state is JobState.QUEUED or total - left > self.done
         since_ms = now_ms if progressed else self.progressed_ms
@@ -272,25 +248,21 @@ class Job:
         )
 
     def with_end(self, state: JobState, now_ms: int, why: str = "") -> "Job":
-        """Returns a copy of the job that has ended at `now_ms` in the final `state`, with `why` as its note."""
+        """Returns the job as ended in `state`, with `why` as its note."""
         return replace(
             self, state=state, ended_ms=now_ms, done=self.total if state is JobState.DONE else self.done, note=why
         )
 
 
 def format_nodes(nodes: tuple[NodeId, ...], name_of: NameOf) -> str:
-    """Formats up to four node names for a message, such as `a, b, c, d and 60 more`. One host may run a node per
-    core.
-    """
+    """Formats up to four node names, as in `a, b, c, d and 60 more`. One host may run a node per core."""
     named = sorted(name_of(node) for node in nodes)
     return ", ".join(named[:4]) + (f" and {len(named) - 4} more" if len(named) > 4 else "")
 
 
 def with_ended_job(jobs: dict[int, Job], ended: Job) -> dict[int, Job]:
-    """Adds the finished job `ended` to the cluster's job history, and returns the new history by job id. The oldest
-    finished jobs beyond `HISTORY_MAX` are dropped.
-
-    The job that restored a backup is never dropped, because it determines whether the cluster accepts clients.
+    """Returns `jobs` with `ended` added, and without the oldest ended jobs beyond `HISTORY_MAX`. A restore is never
+    dropped, because it determines whether the cluster accepts clients.
     """
     alike = sorted(
         (job.ended_ms, job.id)

@@ -38,11 +38,9 @@ from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slo
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 METADATA_KEY = b"metadata"
-"""The key under which the catalog (shard 0) stores the cluster metadata."""
+"""The key under which the catalog stores the cluster metadata."""
 VOTERS_MAX = 7
-"""The maximum number of voters in one shard. More would add latency and no useful safety; etcd also advises at most
-7.
-"""
+"""The most voters of one shard. More would add latency and no useful safety; etcd also advises at most 7."""
 
 
 class NodeState(StrEnum):
@@ -60,9 +58,8 @@ class NodeState(StrEnum):
 
 @dataclass(slots=True, frozen=True)
 class NodeMetadata:
-    """A node's entry in the cluster metadata: its id, name, addresses, failure-domain labels and state.
-
-    The addresses are only the last known ones. The peer handshake proves which node answers at an address.
+    """A node's entry in the cluster metadata. The addresses are only the last known ones: the peer handshake proves
+    which node answers at an address.
     """
 
     node: NodeId
@@ -77,7 +74,6 @@ class NodeMetadata:
 
     @property
     def locality(self) -> Locality:
-        """The node's zone, rack and host labels."""
         return Locality(self.zone, self.rack, self.host)
 
     @property
@@ -98,9 +94,7 @@ class NodeMetadata:
 
 @dataclass(slots=True, frozen=True)
 class ReplicaMetadata:
-    """A replica's entry in the cluster metadata: its id, the node that holds it, and its role in the Raft
-    configuration.
-    """
+    """A replica's entry in the cluster metadata."""
 
     replica: ReplicaId
     node: NodeId
@@ -110,13 +104,11 @@ class ReplicaMetadata:
 
 @dataclass(slots=True, frozen=True)
 class ShardMetadata:
-    """A shard's entry in the cluster metadata: its slots, its replicas, and its membership change in progress."""
+    """A shard's entry in the cluster metadata."""
 
     shard: ShardId
     ranges: tuple[tuple[Slot, Slot], ...]
-    """The half-open ranges `[lo, hi)` of hash slots that the shard owns. The catalog owns none, and neither does a
-    shard that a split is still filling or has closed.
-    """
+    """The half-open ranges of slots that the shard owns. The catalog, a filling child and a closed parent own none."""
     replicas: tuple[ReplicaMetadata, ...]
     """The shard's replicas. The first one is the preferred leader."""
     change: ShardChange | None = None
@@ -130,9 +122,6 @@ class ShardMetadata:
         return next((replica for replica in self.replicas if replica.replica == replica_id), None)
 
     def voters(self) -> tuple[ReplicaMetadata, ...]:
-        """Returns the shard's replicas that are listed as Raft voters, without learners and those that are still
-        joining.
-        """
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
     def receiving_nodes(self) -> tuple[NodeId, ...]:
@@ -145,13 +134,11 @@ class ShardMetadata:
 
 @dataclass(slots=True, frozen=True)
 class ClusterMetadata:
-    """One immutable version of the cluster metadata: the nodes, shards, settings, namespaces, jobs and users."""
+    """One immutable version of the cluster metadata."""
 
     cluster: ClusterId
     epoch: int
-    """The version of the document. It is 1 after `raftcache init` and grows by one with each change. It is stored
-    beside the encoded document, not in it.
-    """
+    """It is 1 after `raftcache init`, and is stored beside the encoded document, not in it."""
     nodes: dict[NodeId, NodeMetadata] = field(default_factory=dict)
     shards: dict[ShardId, ShardMetadata] = field(default_factory=dict)
     next_replica: int = 1
@@ -166,14 +153,12 @@ class ClusterMetadata:
     """
     settings: ClusterSettings = field(default_factory=ClusterSettings)
     feature_level: int = BASE
-    """The number of the newest feature set that all nodes of the cluster support; see `raftcache.feature_level`.
-
-    It is also the document's format version. So an older release refuses to read the document, and cannot write it back
-    without the fields that it does not know.
+    """The feature level is also the document's format version. So an older release refuses to read the document, and
+    cannot write it back without the fields that it does not know.
     """
     namespaces: NamespaceList = field(default_factory=initial_namespaces)
     jobs: dict[int, Job] = field(default_factory=dict)
-    """The open jobs and the most recently ended ones, by id. A job is the record of one change of the cluster."""
+    """The open jobs and the most recently ended ones, by id."""
     auth: AuthTable = field(default_factory=AuthTable)
     """The users, roles and tokens, and whether access control is on. It holds hashes of secrets: never show it whole."""
     backup_status: BackupStatus = field(default_factory=BackupStatus)
@@ -223,9 +208,7 @@ class ClusterMetadata:
         return {node: listed.locality for node, listed in self.nodes.items() if listed.state is not NodeState.LEAVING}
 
     def voters_per_shard(self) -> int:
-        """Returns how many voters a shard should have now. That is the setting `replicas`, or fewer
-        while the cluster has too few hosts or zones for it. Nodes that are down or drained count.
-        """
+        """Returns the replica count, lowered to what the hosts and zones allow. Down and drained nodes count."""
         return voters_possible(self.remaining_localities(), self.settings.replicas)
 
     def short_name(self, node: NodeId) -> str:
@@ -264,9 +247,7 @@ class ClusterMetadata:
         return {number: shard.ranges for number, shard in self.shards.items() if shard.ranges}
 
     def slot_table(self) -> list[ShardId]:
-        """Returns a list, indexed by hash slot, of the shard that owns each of the 16384 slots. An unowned slot has
-        -1.
-        """
+        """Returns the owner of each slot, or -1 for a slot without one."""
         table = [ShardId(-1)] * SLOT_COUNT
         for shard in self.shards.values():
             for lo, hi in shard.ranges:
@@ -274,9 +255,7 @@ class ClusterMetadata:
         return table
 
     def encode(self) -> bytes:
-        """Returns the cluster metadata as JSON, without its epoch (its version number, which is stored separately).
-        Equal metadata gives equal bytes.
-        """
+        """Returns the metadata as JSON, without its epoch. Equal metadata gives equal bytes."""
         document = _Document(
             format=self.feature_level,
             cluster=self.cluster,
@@ -296,10 +275,9 @@ class ClusterMetadata:
 
     @staticmethod
     def decode(data: bytes, epoch: int) -> "ClusterMetadata":
-        """Parses the JSON that `encode` wrote, and returns it as cluster metadata with the version number `epoch`.
+        """Parses the JSON that `encode` wrote.
 
-        Raises: `UnsupportedVersion` if it is in a newer format than this release knows; `ValueError` if it is
-        malformed.
+        Raises: `UnsupportedVersion` if its format is too new; `ValueError` if it is malformed.
         """
         level = _HEADER.decode(data).format
         if level > NEWEST:
@@ -326,9 +304,7 @@ class ClusterMetadata:
 
 
 class _Header(Struct):
-    """The part of the encoded cluster metadata that every release can read: its format version. It is decoded first, so
-    that a newer format gives a clear error.
-    """
+    """The part of the document that every release can read, so that a newer format gives a clear error."""
 
     format: int
 
@@ -370,8 +346,8 @@ def initial_metadata(
     feature_level: int = BASE,
     replicas: int = DEFAULTS.replicas,
 ) -> ClusterMetadata:
-    """Returns the metadata of a new cluster. It has the catalog (shard 0, which stores this metadata) and `shards` data
-    shards, each with `replicas` voters on different hosts, or with as many as the nodes allow.
+    """Returns the metadata of a new cluster. It has the catalog and `shards` data shards, each with `replicas` voters,
+    or as many as the nodes allow.
 
     Raises: `InvalidRequest` if the number of shards is out of range, or if `nodes` is empty or has a node twice.
     """
@@ -433,10 +409,9 @@ def with_node(metadata: ClusterMetadata, node: NodeMetadata) -> ClusterMetadata:
 
 
 def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[NodeId]) -> ClusterMetadata:
-    """Returns the cluster metadata with its feature level (the version of the formats and features that all nodes may
-    use) raised to `level`. This finishes an upgrade.
+    """Returns the metadata with its feature level raised to `level`, which finishes an upgrade. `promised` are the
+    nodes that have durably recorded that no older release may start on their data.
 
-    `promised` are the nodes that have durably recorded that no older release may start on their data.
     Raises: `Unavailable` if a member is not in `promised`, because it joined after the nodes were asked.
     """
     if metadata.feature_level >= level:
@@ -483,10 +458,8 @@ def format_shards(shards: list[ShardId]) -> str:
 
 
 def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardChange) -> ClusterMetadata:
-    """Returns the metadata with the entry `shard` stored, and with `change` as that shard's membership change in
-    progress.
-
-    A change that belongs to no job gets a new id here. The shard must have no other change.
+    """Returns the metadata with `shard` stored and `change` begun in it. A change without a job gets a new id. The
+    shard must have no other change.
     """
     assert shard.change is None, f"shard {shard.shard} has a change in progress: {shard.change}"
     if change.id:

@@ -34,9 +34,7 @@ from raftcache.statemachine.tables.namespaces import (
 )
 
 NAMESPACES_MAX: Final = 64
-"""The maximum number of namespaces in a cluster. Every shard holds a quota share of each namespace and reports its
-usage.
-"""
+"""The most namespaces of a cluster. Every shard holds a quota share of each one, and reports its usage."""
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 _SERIAL_MAX: Final = PINNED - 2
 """The highest serial number of a namespace, which is its number without the bit `PINNED`. A namespace's number plus one
@@ -50,22 +48,17 @@ Suspensions = set[tuple[int, int]]
 
 @dataclass(slots=True, frozen=True)
 class NamespaceChange:
-    """The namespace settings that an operator wants to set. None leaves a setting as it is; 0 removes a limit or the
-    default TTL.
-    """
+    """The settings that an operator wants to change. None keeps a setting; 0 removes a limit or the default TTL."""
 
     bytes_max: int | None = None
     keys_max: int | None = None
     eviction: Eviction | None = None
     default_ttl_ms: int | None = None
     pinned: bool | None = None
-    """Whether the namespace keeps all its keys in one slot. It can only be chosen for a new one; None means sharded."""
+    """The kind can only be chosen for a new namespace, for which None means sharded."""
 
     def apply_to(self, old: Namespace) -> Namespace:
-        """Returns the namespace `old` with these settings changed.
-
-        Raises: `InvalidRequest` if the default TTL is too long.
-        """
+        """Returns `old` with these settings changed. Raises: `InvalidRequest` if the default TTL is too long."""
         new = Namespace(
             old.number,
             old.name,
@@ -83,9 +76,7 @@ class NamespaceChange:
 
 @dataclass(slots=True, frozen=True)
 class NamespaceList:
-    """One immutable version of the list of a cluster's namespaces (separate key spaces, like Redis' databases), with
-    their numeric ids and settings.
-    """
+    """One immutable version of the list of a cluster's namespaces."""
 
     epoch: int
     """The number of changes made to the list. It is 0 in a new cluster."""
@@ -253,9 +244,7 @@ class NamespaceList:
         return tuple([span for ranges, count in zip(shards, counts, strict=True) if count == fewest for span in ranges])
 
     def _new_number(self, pinned_in: SlotRanges | None) -> int:
-        """Returns the number for a new namespace. With `pinned_in` None, that is the next unused number of a sharded
-        namespace. A pinned namespace's number determines its slot, so otherwise it is the next one whose slot lies in
-        `pinned_in`.
+        """Returns the next number of a namespace that is pinned to a slot in `pinned_in`, or sharded if that is None.
 
         Raises: `PreconditionFailed` if no such number is left.
         """
@@ -319,11 +308,9 @@ class StoredNamespaces(Struct):
 
     @staticmethod
     def from_list(namespaces: NamespaceList) -> "StoredNamespaces":
-        """Converts the list of namespaces to the form that can be encoded as JSON in the cluster metadata."""
         listed = list(namespaces.by_name.values())
         return StoredNamespaces(namespaces.epoch, namespaces.next_number, listed, namespaces.token_floor)
 
     def to_list(self) -> NamespaceList:
-        """Converts the namespaces that were decoded from the cluster metadata back to a `NamespaceList`."""
         by_name = {each.name: each for each in self.listed}
         return NamespaceList(self.epoch, self.next_number, by_name, self.token_floor)

@@ -11,9 +11,7 @@ from raftcache.ids import ClusterId
 
 @dataclass(slots=True, frozen=True)
 class NodeIdentity:
-    """What a node reports about itself before it is added to a cluster: its id, addresses and resources, and the
-    cluster that it belongs to already, if any.
-    """
+    """What a node reports about itself before it is added to a cluster."""
 
     address: str
     """The address at which the node was contacted. It may differ from the one that the node advertises in `entry`."""
@@ -26,19 +24,15 @@ class NodeIdentity:
     realm: str = ""
     """The node's realm: a configured name that keeps copies of a cluster apart; see `ids.cluster_id_in_realm`."""
     siblings: tuple[str, ...] = ()
-    """The peer addresses of the other nodes on the same host. Only the node at the host's own peer address reports
-    them.
-    """
+    """The peer addresses of the host's other nodes. Only the node at the host's own peer address reports them."""
     free_bytes: int = 0
     """The node's free disk space beyond `storage.disk_free_bytes_min`."""
     auth_required: bool = False
     """Whether the node has the setting `auth.required`, and so refuses clients that do not sign in."""
 
     def check_can_join(self, metadata: ClusterMetadata) -> None:
-        """Checks that the node can be a member of the cluster that `metadata` describes.
-
-        Raises: `PreconditionFailed` if it belongs to another cluster, if its release is too old for the formats and
-        features that the cluster uses, or if it requires access control and that is off.
+        """Raises `PreconditionFailed` if the node belongs to another cluster, is too old for the feature level, or
+        requires access control while that is off.
         """
         if self.cluster not in (None, metadata.cluster):
             raise PreconditionFailed(
@@ -53,9 +47,8 @@ class NodeIdentity:
         self.check_auth(metadata, "first run `raftcache auth enable`")
 
     def check_auth(self, metadata: ClusterMetadata, advice: str) -> None:
-        """Raises `PreconditionFailed` with `advice` if the node requires access control, and the cluster that
-        `metadata` describes has it off. The node would refuse that cluster's clients. A cluster that awaits a restore
-        passes, because it gets its users from the backup.
+        """Raises `PreconditionFailed` with `advice` if the node requires access control and that is off, because it
+        would refuse the clients. A cluster that awaits a restore passes: it gets its users from the backup.
         """
         if self.auth_required and not (metadata.auth.enabled or metadata.restoring):
             raise PreconditionFailed(

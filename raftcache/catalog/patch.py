@@ -37,11 +37,7 @@ def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
 
 
 def _difference(old: Document, new: Document, empty: Document) -> tuple[dict[str, Any], Document]:
-    """Compares two versions of a dataclass, and returns the patch from `old` to `new` in two parts.
-
-    The first maps the name of each changed field to the dict keys that were deleted from it. The second is a copy of
-    the blank instance `empty` that holds only the new and changed values.
-    """
+    """Returns the two parts of the patch from `old` to `new`. The second is built on the blank document `empty`."""
     lost: dict[str, Any] = {}
     written: dict[str, Any] = {}
     for name in (each.name for each in fields(new) if each.name != "epoch"):
@@ -60,8 +56,7 @@ def _difference(old: Document, new: Document, empty: Document) -> tuple[dict[str
 
 
 def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
-    """Applies a patch from `patch_between` to the cluster metadata that it was made from. The result has the version
-    `epoch`.
+    """Applies a patch to the metadata that it was made from, and gives the result `epoch`.
 
     Raises: `UnsupportedVersion` if a newer release wrote the patch; `ValueError` if it is malformed or belongs to
     another cluster.
@@ -74,9 +69,7 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
 
 
 def _patched(old: Document, lost: dict[str, Any], part: Document) -> Document:
-    """Returns `old` with a patch from `_difference` applied. `lost` maps each changed field to the dict keys to delete
-    from it, and `part` holds the new and changed values.
-    """
+    """Returns `old` with the two parts of a patch applied."""
     values: dict[str, Any] = {}
     for name, keys in lost.items():
         written = getattr(part, name)
@@ -90,9 +83,7 @@ def _patched(old: Document, lost: dict[str, Any], part: Document) -> Document:
 
 
 def _merge(old: dict[Any, Any], written: dict[Any, Any], lost: list[Any]) -> dict[Any, Any]:
-    """Applies a patch to one dict of the cluster metadata: returns `old` with the entries of `written` set and the keys
-    in `lost` removed. The result is sorted by key, as in decoded metadata.
-    """
+    """Returns `old` with `written` set and the keys `lost` removed, sorted by key as in decoded metadata."""
     merged = old | written
     if len(merged) > len(old):
         merged = {key: merged[key] for key in sorted(merged)}

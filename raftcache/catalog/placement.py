@@ -18,9 +18,7 @@ from raftcache.ids import NodeId
 
 
 class Locality(NamedTuple):
-    """The failure domains of a node: its zone, rack and host labels. An empty string means that the label is not
-    set.
-    """
+    """The failure domains of a node. A label that is not set is empty."""
 
     zone: str = ""
     rack: str = ""
@@ -39,11 +37,7 @@ class DomainOverlap(NamedTuple):
 
 
 def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOverlap:
-    """Counts how many of a shard's `others` replicas would share a host, a zone and a rack with a replica at
-    `locality`.
-
-    A missing zone or rack label counts as shared.
-    """
+    """Counts how many of `others` share a host, a zone and a rack with `locality`."""
     host = zone = rack = 0
     for other in others:
         if locality.host and other.host == locality.host:
@@ -128,7 +122,6 @@ def _domains(locality: Locality) -> list[tuple[str, tuple[str, ...]]]:
 
 
 def count_hosts(localities: Mapping[NodeId, Locality]) -> int:
-    """Returns the number of hosts on which the nodes run. A node without a `host` label counts as a host of its own."""
     return len({locality.host or node for node, locality in localities.items()})
 
 

@@ -44,9 +44,6 @@ class RestoreSpec(Struct, frozen=True, tag="restore"):
     """Whether the cluster served clients until the restore began, as a node that has missed the beginning still does."""
 
     def describe(self, _: Callable[[NodeId], str]) -> str:
-        """Returns the job's description for operators, such as `restore backup 17`. It names no nodes, so the argument
-        is unused.
-        """
         return "restore a backup" if self.stage is RestoreStage.AWAITED else f"restore backup {self.backup}"
 
 

@@ -23,9 +23,7 @@ _UNIT_ADVICE: Final = {"ms": "s for seconds, or use ms, m, h or d", "bytes": "B 
 
 @dataclass(slots=True, frozen=True)
 class _SettingFormat:
-    """The unit and the allowed range of one cluster setting. It converts between the stored value and the text that
-    operators write.
-    """
+    """The unit and range of one cluster setting, which convert between its value and an operator's text."""
 
     field: str
     """The name of the field in `ClusterSettings`."""
@@ -50,10 +48,7 @@ class _SettingFormat:
         return format_size(value) if self.unit == "bytes" else f"{value}{self.unit}"
 
     def to_number(self, text: str) -> int:
-        """Converts an operator's text into a number in the setting's unit, without checking its range.
-
-        Raises: `ValueError` if the text cannot be parsed.
-        """
+        """Parses text in the setting's unit, without checking the range. Raises: `ValueError` if it is malformed."""
         if self.unit == "switch":
             return ["off", "on"].index(text)
         if self.unit == "ms":
@@ -61,8 +56,7 @@ class _SettingFormat:
         return parse_size(text) if self.unit == "bytes" else int(text.removesuffix(self.unit))
 
     def parse(self, name: str, text: str) -> Any:
-        """Converts an operator's text into the value to store for the setting `name`: a bool for a switch, otherwise an
-        int.
+        """Returns the value to store for the setting `name`: a bool for a switch, otherwise an int.
 
         Raises: `InvalidRequest` if the text cannot be parsed, is out of range, or is a duration or size without a unit.
         """
@@ -235,8 +229,7 @@ DEFAULTS: Final = ClusterSettings()
 
 
 def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) -> ClusterSettings:
-    """Returns a copy of `settings` with one setting changed. `name` and `value` are as operators write them, such as
-    `heal.after` and `10m`.
+    """Returns `settings` with one changed. `name` and `value` are as operators write them: `heal.after`, `10m`.
 
     Raises: `InvalidRequest` for an unknown setting or an invalid value.
     """
@@ -259,9 +252,7 @@ def parse_replica_count(text: str) -> int:
 
 
 def value_as_text(name: str, value: str) -> str:
-    """Returns a valid value of the setting `name` in its normal form, with the unit. For a duration, `120s` becomes
-    `2m`.
-    """
+    """Returns a valid value of the setting `name` in its normal form, such as `2m` for `120s`."""
     setting = SETTINGS[name]
     return setting.format(setting.to_number(value))
 

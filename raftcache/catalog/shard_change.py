@@ -31,9 +31,7 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
 
     @property
     def leaving(self) -> ReplicaId:
-        """The replica that this membership change removes from the Raft group: the old one (`outgoing`), or the new one
-        (`incoming`) if the change was cancelled.
-        """
+        """The replica that this change removes: the old one, or the new one if the change was cancelled."""
         return self.incoming if self.action == "cancel" else self.outgoing
 
     @property
@@ -46,7 +44,6 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
         return replica == self.leaving
 
     def describe(self) -> str:
-        """Returns a description of the change for operators."""
         if self.action == "cancel":
             return f"cancel: replica {self.incoming} is no longer to be added"
         parts = [self.action]
@@ -58,9 +55,7 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
 
 
 class ReplicaCountChange(Struct, frozen=True, tag="replica-count"):
-    """A shard's membership change in progress that takes it to another number of voters in one step. It either adds
-    replicas or removes some.
-    """
+    """A membership change that adds or removes several voters in one step. It never does both."""
 
     incoming: tuple[ReplicaId, ...] = ()
     """The replicas that are to become voters."""
@@ -81,7 +76,6 @@ class ReplicaCountChange(Struct, frozen=True, tag="replica-count"):
         return replica in (self.incoming if self.cancelled else self.outgoing)
 
     def describe(self) -> str:
-        """Returns a description of the change for operators."""
         replicas = self.incoming or self.outgoing
         named = f"replica{'s' if len(replicas) > 1 else ''} {', '.join(map(str, replicas))}"
         if self.cancelled:
@@ -90,9 +84,7 @@ class ReplicaCountChange(Struct, frozen=True, tag="replica-count"):
 
 
 class Split(Struct, frozen=True, tag="split"):
-    """Marks, in the cluster metadata, a shard that is being split into two new shards, its children. The shard keeps
-    its slots there until both children serve them.
-    """
+    """Marks the parent of a split. In the metadata it keeps its slots until both children serve them."""
 
     first_child: ShardId
     """The child that gets the slots below `at`. The second child has the next id. This id also identifies the split."""
@@ -109,15 +101,12 @@ class Split(Struct, frozen=True, tag="split"):
         return self.first_child, ShardId(self.first_child + 1)
 
     def describe(self) -> str:
-        """Returns a description of the change for operators."""
         split = f"split at slot {self.at} into shards {self.first_child} and {self.first_child + 1}"
         return f"cancel: no longer to be {split}" if self.cancelled else split
 
 
 class NewShard(Struct, frozen=True, tag="new-shard"):
-    """Marks, in the cluster metadata, a shard that a split has created and that has no slots yet. All its listed
-    replicas start its Raft group together.
-    """
+    """Marks a child that has no slots yet. All its listed replicas start its Raft group together."""
 
     parent: ShardId
     """The shard that is being split."""
@@ -125,14 +114,11 @@ class NewShard(Struct, frozen=True, tag="new-shard"):
     """The id of the job that splits it."""
 
     def describe(self) -> str:
-        """Returns a description of the change for operators."""
         return f"new shard, split from shard {self.parent}"
 
 
 class ClosedShard(Struct, frozen=True, tag="closed"):
-    """Marks, in the cluster metadata, a shard whose slots have gone to its two children. It is kept for the time of the
-    setting `split.retention`, to answer retried writes and to serve watchers that are behind.
-    """
+    """Marks a closed parent. It is kept for `split.retention`, to answer retried writes and serve slow watchers."""
 
     slots: tuple[Slot, Slot]
     """The half-open range of slots that the shard had."""
@@ -142,9 +128,8 @@ class ClosedShard(Struct, frozen=True, tag="closed"):
     """The id of the job that has split the shard."""
 
     def describe(self) -> str:
-        """Returns a description of the shard's state for operators."""
         return f"was split into shards {self.first_child} and {self.first_child + 1}, and will be removed"
 
 
 ShardChange = ReplicaChange | ReplicaCountChange | Split | NewShard | ClosedShard
-"""The change that a shard has in progress. The tag of its class is stored with it."""
+"""The change that a shard has in progress. Its tag is stored with it, and `describe` returns text for operators."""

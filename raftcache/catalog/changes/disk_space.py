@@ -29,9 +29,7 @@ STEP_REPLICAS: Final = 16
 
 @dataclass(slots=True, frozen=True)
 class SpaceUsage:
-    """The free disk space of each node and the size of each shard, as far as they were reported. It is used to decide
-    whether a new replica fits on a node.
-    """
+    """The free disk space of each node and the size of each shard, as far as they were reported."""
 
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
     """The bytes that each node can store before it refuses writes; 0 if it refuses them now, for lack of disk space or
@@ -40,9 +38,7 @@ class SpaceUsage:
     """The size of each shard's live state."""
 
     def needed_bytes(self, shard: ShardId) -> int:
-        """Returns the bytes of disk space that one replica of the shard takes, or 0 if its size is unknown. That
-        includes the temporary copy from which it sends a snapshot or a backup.
-        """
+        """Returns the disk space for a replica of the shard and its snapshot, or 0 if its size is unknown."""
         return STATE_COPIES * self.state_bytes.get(shard, 0)
 
 
@@ -63,17 +59,13 @@ class DiskBudget:
                 self.reserve(shard.shard, receiver)
 
     def fits(self, shard: ShardId, node: NodeId) -> bool:
-        """Returns whether the node has enough disk space left for a new replica of the shard. A node that has not
-        reported its free space is assumed to have enough.
-        """
+        """Returns whether the node has enough disk space left for a new replica of the shard."""
         if node not in self._space.free_bytes:
             return True
         return self._space.needed_bytes(shard) < self.left_bytes(node)
 
     def left_bytes(self, node: NodeId) -> int:
-        """Returns the node's free disk space in bytes, minus what is set aside for new replicas on its machine. The
-        node must have reported its free space.
-        """
+        """Returns the free space that the node must have reported, minus what is reserved on its host."""
         return self._space.free_bytes[node] - self._reserved_bytes.get(self._metadata.nodes[node].host_key, 0)
 
     def emptiest(self, nodes: list[NodeId]) -> NodeId | None:
@@ -113,11 +105,8 @@ def check_in_steps(*, before: ClusterMetadata, after: ClusterMetadata, space: Sp
 def _reserve_for_job(
     metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage
 ) -> Generator[None, None, str]:
-    """Sets aside disk space in `budget` for the replicas that a job, such as a decommission, has yet to create on other
-    nodes.
-
-    It yields after every `STEP_REPLICAS` replicas, and returns an error message about those that do not fit, or "" if
-    all do.
+    """Reserves disk space for the replicas that the job has yet to create. Returns an error message about those that do
+    not fit, or "" if all do.
     """
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
     active = [node for node in metadata.nodes if metadata.is_active(node)]
@@ -153,11 +142,8 @@ def _reserve_for_job(
 
 
 def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMetadata, NodeId | None, NodeId | None]]:
-    """Returns `(shard, node that gives up a replica, node that gets one)` for each replica that the job has yet to
-    create, so that their disk space can be checked.
-
-    The first node is given only for a decommission or a node replacement. The second is None if it will be chosen
-    later.
+    """Returns `(shard, source, receiver)` for each replica that the job has yet to create. The source is given only for
+    a decommission or a node replacement. The receiver is None if it will be chosen later.
     """
     spec = job.spec
     if isinstance(spec, ReplicaChangeSpec):
@@ -178,11 +164,7 @@ def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMeta
 
 
 def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage) -> str:
-    """Returns the reason why the nodes of `spec` must not be drained (give up their leaderships), or "" if they may be.
-
-    The reason names the shards whose other voters are all out of disk space or memory, because such a node refuses to
-    lead.
-    """
+    """Returns an error message if the drain would leave a shard only full nodes, which refuse to lead, or else ""."""
     stuck = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)

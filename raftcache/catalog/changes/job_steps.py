@@ -85,9 +85,7 @@ TOO_FEW_REPLICAS: Final = JobOrigin("cluster", "shards have too few replicas")
 
 @dataclass(slots=True, frozen=True)
 class NodeConditions:
-    """Which nodes are up, out of space or unreachable at this moment. The cluster metadata does not hold this, and it
-    is needed to decide the next step of jobs such as replica moves.
-    """
+    """What jobs must know beyond the cluster metadata: which nodes are up, full or unreachable at this moment."""
 
     now_ms: int
     live: set[NodeId]
@@ -106,9 +104,7 @@ class NodeConditions:
     """The nodes that are nearly full, or on which a replica failed recently. They get a replica only if no other node
     can take it."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
-    """The free disk space of nodes and the sizes of shards. A job never chooses a node on which the replica would not
-    fit.
-    """
+    """A job never chooses a node on which the replica would not fit."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
@@ -140,11 +136,7 @@ class NodeConditions:
 
 
 def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> ClusterMetadata:
-    """Advances every unfinished job (a recorded change of the cluster, such as a replica move or a decommission) by one
-    step, given which nodes are up.
-
-    Returns the new cluster metadata, or `metadata` itself if all jobs must wait.
-    """
+    """Returns the metadata with every open job advanced by one step, or `metadata` itself if all must wait."""
     metadata = without_closed_shards(metadata, conditions.retention_over)
     for shard in metadata.shards.values():
         if isinstance(shard.change, ReplicaChange) and shard.change.action != "cancel":
@@ -160,11 +152,8 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 
 
 def _priority(job: Job, conditions: NodeConditions) -> int:
-    """Returns the sort key that decides which job may begin a replica move first, since only so many moves run at once.
-
-    Jobs for a single replica get 0, the removal of nodes that are down 1, and the removal of live nodes 2. Nodes that
-    are down are urgent, because the balancer leaves the rebuilding of their replicas to the job that removes them.
-    A change of the replica count gets 3.
+    """Returns the job's priority for beginning replica moves, lowest first. Nodes that are down are urgent, because the
+    balancer leaves the rebuilding of their replicas to the job that removes them.
     """
     if isinstance(job.spec, ReplicaCountSpec):
         return 3
@@ -176,11 +165,8 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 def _with_job_for_change(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with a job record added for the shard's running membership `change`, so that
-    operators can see and cancel it.
-
-    A change has no job at first if the shard's leader began it by itself, to replace a missing replica. Nothing changes
-    if the change has a job already, has no id, or names no listed replica.
+    """Adds a job for a change that lacks one, so that operators can see and cancel it. A shard's leader begins such a
+    change by itself, to replace a missing replica.
     """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in metadata.jobs or not ends:
@@ -193,11 +179,8 @@ def _with_job_for_change(
 def _cancel_if_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, conditions: NodeConditions
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with the shard's membership `change` cancelled if it cannot finish, because it would
-    block the shard for ever.
-
-    That is so if the node that should get the new replica is leaving the cluster, or has long been down, full or
-    unreachable. A job that empties a whole node then chooses another target.
+    """Cancels `change` if its receiving node is leaving or has long been unusable, because it would block the shard for
+    ever. A job that empties a whole node then chooses another target.
     """
     coming = shard.replica(change.incoming)
     if coming is None or change.action == "rebuild":
@@ -218,11 +201,7 @@ def _cancel_if_hopeless(
 def _is_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaCountChange, conditions: NodeConditions
 ) -> bool:
-    """Returns whether `change` should be cancelled, so that its job can choose other nodes and the shard can be healed.
-
-    Adding voters is hopeless if a node that should get one is leaving the cluster or has long been unusable. Removing
-    voters is hopeless if it would remove a live voter and keep one that is down.
-    """
+    """Returns whether `change` is stuck. Cancelling it lets its job choose other nodes, and the shard be healed."""
     if change.outgoing:
         staying = tuple(voter.node for voter in shard.voters() if voter.replica not in change.outgoing)
         return bool(_awaited_voters(shard, staying, conditions))
@@ -233,10 +212,8 @@ def _is_hopeless(
 def _awaited_voters(
     shard: ShardMetadata, staying: tuple[NodeId, ...], conditions: NodeConditions
 ) -> tuple[NodeId, ...]:
-    """Returns the nodes that must come back up before the shard may remove all its voters outside the nodes `staying`.
-
-    A shard must not remove a live voter while it keeps one that is down. So the result is the nodes in `staying` whose
-    voters are down. It is empty if no live voter would be removed.
+    """Returns the nodes in `staying` that must come back up before the shard may remove its other voters. A shard must
+    not remove a live voter while it keeps one that is down.
     """
     down = conditions.voters_down(shard)
     if all(voter.node in down for voter in shard.voters() if voter.node not in staying):
@@ -245,19 +222,13 @@ def _awaited_voters(
 
 
 def has_majority(shard: ShardMetadata, live: set[NodeId], *, without: NodeId | None = None) -> bool:
-    """Returns whether a majority of the shard's voters is on `live` nodes, as if the voter on the node `without` were
-    removed.
-    """
+    """Returns whether a majority of the shard's voters, not counting the one on `without`, is on `live` nodes."""
     voters = {voter.node for voter in shard.voters() if voter.node != without}
     return 2 * len(voters & live) > len(voters)
 
 
 class JobStepper:
-    """Advances unfinished jobs, such as replica moves, drains and decommissions, by one step each, and collects the
-    result in a new version of the cluster metadata.
-
-    The jobs share the limit on concurrent replica moves and the free disk space.
-    """
+    """Advances open jobs by one step each. They share the limit on concurrent moves and the free disk space."""
 
     def __init__(self, metadata: ClusterMetadata, conditions: NodeConditions) -> None:
         self.metadata = metadata
@@ -289,16 +260,12 @@ class JobStepper:
                     self._count_move(receiver if outgoing is None else outgoing.node)
 
     def advance(self, job: Job) -> None:
-        """Takes the next step of a job, such as beginning one of its replica moves, and stores the updated job in
-        `self.metadata`.
-        """
+        """Takes the job's next step, and stores the updated job in `self.metadata`."""
         stepped = self._step(job)
         self.metadata = self.metadata.with_job(stepped)
 
     def _step(self, job: Job) -> Job:
-        """Takes the next step of a job according to its kind (replica change, drain, decommission or replacement), and
-        returns the job with its new state and progress. Jobs of other kinds are returned unchanged.
-        """
+        """Takes the job's next step, and returns the updated job."""
         match spec := job.spec:
             case ReplicaChangeSpec():
                 return (
@@ -331,19 +298,13 @@ class JobStepper:
             self._healing_slot_free = False
 
     def _add_replica(self, shard: ShardId, node: NodeId) -> None:
-        """Accounts for a new replica of the shard on `node`: in the node's number of replicas, and in its disk
-        space.
-        """
+        """Counts a new replica of the shard towards the node's replicas and disk space."""
         self._shards_by_node[node].append(shard)
         self._budget.reserve(shard, node)
         self._emptiest_node = self._budget.emptiest(self._eligible_nodes)
 
     def _obstacle(self, shard: ShardMetadata, receiver: NodeId | None) -> str:
-        """Returns what a membership change of the shard would have to wait for, as text for operators, or "" if it can
-        proceed.
-
-        It needs a live majority. The node that gets a replica, `receiver`, must be live, reachable and able to write.
-        """
+        """Returns what a membership change of the shard would have to wait for, as text for operators, or ""."""
         if not has_majority(shard, self._conditions.live):
             down = tuple(voter.node for voter in shard.voters() if voter.node not in self._conditions.live)
             return (
@@ -382,10 +343,8 @@ class JobStepper:
     # --- One replica ----------------------------------------------------------------------------------------------------
 
     def _begin_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Begins the Raft membership change that a queued job asks for, such as moving a replica, unless it must wait.
-        Returns the job as running, still queued, done or failed.
-
-        The cluster may have changed while the job was queued, so everything is validated again.
+        """Begins the membership change of a queued job, unless it must wait. The cluster may have changed while the job
+        was queued, so everything is validated again.
         """
         shard, conditions, receiver = self.metadata.shards.get(spec.shard), self._conditions, spec.receiver
         if shard is None or isinstance(shard.change, ClosedShard):
@@ -419,10 +378,8 @@ class JobStepper:
         return self._follow_replica_change(job, spec)
 
     def _follow_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Returns a running job that changes one replica, updated with what it is now waiting for. A replica that
-        cannot be rebuilt on its own node is queued for another node instead.
-
-        A successful job is not ended here: the shard's leader ends it together with the membership change.
+        """Updates what a running job waits for, or moves a stuck rebuild to another node. A successful job is not ended
+        here: the shard's leader ends it together with the membership change.
         """
         if job.state is JobState.CANCELLING:
             return job
@@ -452,9 +409,7 @@ class JobStepper:
     # --- Splits ---------------------------------------------------------------------------------------------------------
 
     def _begin_split(self, job: Job, spec: SplitSpec) -> Job:
-        """Begins the split that a queued job asks for, unless it must wait, and returns the job as running, still
-        queued or failed. A waiting split does not keep its shard from being healed.
-        """
+        """Begins a queued split, unless it must wait. A waiting split does not keep its shard from being healed."""
         metadata, now_ms = self.metadata, self._conditions.now_ms
         try:
             check_split(metadata, spec)
@@ -479,9 +434,7 @@ class JobStepper:
         return job.with_progress(now_ms, left=PERCENT, waits_for="the two new shards to start")
 
     def _split_obstacle(self, parent: ShardMetadata) -> str:
-        """Returns what the split of `parent` has to wait for, as text for operators, or "" if it can begin. The shard
-        must have no other change, its nodes must be up, and none of them may take part in another split.
-        """
+        """Returns what the split of `parent` has to wait for, as text for operators, or ""."""
         if parent.change is not None:
             return f"job {parent.change.id} to finish with shard {parent.shard}"
         for placed in parent.replicas:
@@ -493,9 +446,8 @@ class JobStepper:
         return ""
 
     def _follow_split(self, job: Job, spec: SplitSpec) -> Job:
-        """Marks a running split as cancelled if one of its nodes has long been down, full or stuck, or is down and
-        leaving the cluster. The split would otherwise block the healing of that node's shards. Returns the job, which
-        stays open until the shard's leader has finished or aborted the split.
+        """Cancels a running split that has lost a node, because it would block the healing of that node's shards. The
+        job stays open until the parent's leader has finished or aborted the split.
         """
         conditions, nodes = self._conditions, self.metadata.nodes
         gone = [
@@ -531,9 +483,7 @@ class JobStepper:
                 self.metadata = before
 
     def _resize_shards(self, job: Job) -> Job:
-        """Advances a job that brings all shards to the replica count, and returns the updated job. It is done once
-        every shard has as many voters as the cluster's hosts and zones allow.
-        """
+        """Advances a job that brings all shards to the replica count, as far as the hosts and zones allow."""
         now_ms, count = self._conditions.now_ms, self.metadata.settings.replicas
         if job.state is JobState.CANCELLING:
             return job if self.metadata.shards_of_job(job) else job.with_end(JobState.CANCELLED, now_ms, job.note)
@@ -598,9 +548,7 @@ class JobStepper:
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
     def _drain(self, job: Job, spec: DrainSpec) -> Job:
-        """Returns a drain job, which moves all leaderships off some nodes, with its progress updated. It is done once
-        its nodes lead no shard.
-        """
+        """Updates the progress of a drain, which is done once its nodes lead no shard."""
         conditions, nodes = self._conditions, still_drained(self.metadata, spec)
         if not nodes:
             return job.with_end(JobState.CANCELLED, conditions.now_ms, "its nodes were undrained, or leave the cluster")
@@ -613,11 +561,7 @@ class JobStepper:
         return job.with_progress(conditions.now_ms, left=left, waits_for=self._with_cause(waits_for, held))
 
     def _evacuate(self, job: Job, nodes: tuple[NodeId, ...], successor: NodeId | None) -> Job:
-        """Advances a decommission or replacement, and returns the updated job.
-
-        It begins moves of replicas off `nodes`, to `successor` if there is one. Once the nodes are empty it removes
-        them from the cluster.
-        """
+        """Moves replicas off `nodes`, to `successor` if there is one, and then removes the nodes from the cluster."""
         now_ms, listed = self._conditions.now_ms, self.metadata.nodes
         if job.state is not JobState.CANCELLING:
             # A node may have been removed by hand, and have joined again.
@@ -642,10 +586,8 @@ class JobStepper:
         return job.with_progress(now_ms, left=left, waits_for=self._with_cause(waits_for, moving))
 
     def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
-        """Begins to move one of the shard's replicas off `nodes`, which the job removes from the cluster, unless the
-        job is moving one already. The replica goes to `successor` if possible.
-
-        Returns "" if the move is under way, and otherwise what it waits for, as text for operators.
+        """Begins to move one of the shard's replicas off `nodes`, unless the job is moving one already. Returns "" if
+        the move is under way, and otherwise what it waits for.
         """
         if isinstance(shard.change, ClosedShard):
             return f"shard {shard.shard}, which was split, to be removed"
@@ -680,11 +622,7 @@ class JobStepper:
         return ""
 
     def _choose_target(self, shard: ShardMetadata, source: NodeId, *, successor: NodeId | None) -> NodeId | None:
-        """Returns the node to which the shard's replica on `source` should move, or None if no node can take it.
-
-        It is `successor` if that node may have the replica. Otherwise the placement rules choose among the nodes with
-        enough space.
-        """
+        """Returns the node to move the replica on `source` to, preferably `successor`, or None if none can take it."""
         if successor is not None and successor in self.metadata.nodes and not shard.on_node(successor):
             if not receiver_refusal(self.metadata, shard, receiver=successor, source=source):
                 return successor

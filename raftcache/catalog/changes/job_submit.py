@@ -48,11 +48,9 @@ REASON_CHARACTERS_MAX: Final = 300
 
 
 def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_ms: int) -> ClusterMetadata:
-    """Validates a requested change of the cluster, such as a replica move or a drain, and returns the cluster metadata
-    with a new job that records it. Effects that need no waiting, such as marking a node as drained, are applied too.
+    """Returns the metadata with a new job for `spec`, and with its immediate effects, such as a node marked as drained.
+    Returns `metadata` itself if there is nothing to do, or if `find_job` finds the job.
 
-    Returns `metadata` itself if there is nothing to do, or if the job exists already with the same idempotency key or
-    as an unfinished job.
     Raises: `InvalidRequest` for an invalid spec or key; `PreconditionFailed` if the cluster cannot do the job now.
     """
     if origin.key and (origin.key.isdigit() or not is_valid_label(origin.key)):
@@ -72,9 +70,7 @@ def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_
 
 
 def find_job(metadata: ClusterMetadata, spec: JobSpec, key: str = "") -> Job | None:
-    """Looks for an existing job that a request would duplicate. Returns the job with the idempotency key `key`, or else
-    an unfinished job with the same `spec` that is not being cancelled, or else None.
-    """
+    """Returns the job with the idempotency key `key`, or else an open job for `spec` that is not being cancelled."""
     keyed = [job for job in metadata.jobs.values() if key and job.origin.key == key]
     found = keyed or [job for job in metadata.open_jobs() if job.spec == spec and job.state is not JobState.CANCELLING]
     return found[0] if found else None
@@ -94,10 +90,8 @@ def busy_shards(metadata: ClusterMetadata) -> set[ShardId]:
 def receiver_refusal(
     metadata: ClusterMetadata, shard: ShardMetadata, *, receiver: NodeId, source: NodeId | None
 ) -> str:
-    """Returns the reason why the node `receiver` must not get a replica of the shard, or "" if it may.
-
-    `source` is the node whose replica the new one would replace, if any. The receiver must be active, and its host must
-    hold no other replica of the shard.
+    """Returns why `receiver` must not get a replica of the shard, or "" if it may. `source` is the node whose replica
+    the new one would replace, if any.
     """
     listed = metadata.nodes[receiver]
     if listed.state is not NodeState.ACTIVE:
@@ -135,9 +129,7 @@ def with_node_state(metadata: ClusterMetadata, nodes: tuple[NodeId, ...], state:
 
 
 def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
-    """Validates a new job, and returns the metadata with the job and its immediate effects, or `metadata` itself if
-    there is nothing to do.
-    """
+    """Validates a new job, and adds it with its immediate effects. Returns `metadata` if there is nothing to do."""
     match spec := job.spec:
         case ReplicaChangeSpec():
             return _admit_replicas(metadata, job, spec)
@@ -163,9 +155,7 @@ def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
 
 
 def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec) -> ClusterMetadata:
-    """Returns the metadata with a job queued that changes one replica. Raises: `PreconditionFailed` if the shard has
-    such a job already.
-    """
+    """Queues a job that changes one replica. Raises: `PreconditionFailed` if the shard has such a job already."""
     if begin_replica_change(metadata, spec) is metadata:
         return metadata
     for other in metadata.open_jobs():
@@ -175,10 +165,7 @@ def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec
 
 
 def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> ClusterMetadata:
-    """Returns the metadata with a job queued that splits a shard.
-
-    Raises: `InvalidRequest` or `PreconditionFailed` if the split is impossible, or the shard has such a job already.
-    """
+    """Queues a split. Raises: `InvalidRequest` or `PreconditionFailed` if it is impossible, or one is open already."""
     check_split(metadata, spec)
     for other in metadata.open_jobs():
         if isinstance(other.spec, SplitSpec) and other.spec.shard == spec.shard:
@@ -187,8 +174,7 @@ def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> Cluste
 
 
 def _admit_replica_count(metadata: ClusterMetadata, job: Job, spec: ReplicaCountSpec) -> ClusterMetadata:
-    """Returns the metadata with the setting `replicas` changed, and with the job queued if a shard has to change. The
-    job for the previous count, if it is still open, is cancelled.
+    """Sets the replica count, cancels the job for the previous one, and queues `job` if a shard has to change.
 
     Raises: `InvalidRequest` if the count is not allowed.
     """
@@ -201,11 +187,7 @@ def _admit_replica_count(metadata: ClusterMetadata, job: Job, spec: ReplicaCount
 
 
 def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> ClusterMetadata:
-    """Accepts a job that drains nodes (moves all leaderships off them): returns the cluster metadata with the nodes
-    marked as drained and the job queued.
-
-    Raises: `PreconditionFailed` if a shard would have no voter on an active node to lead it.
-    """
+    """Queues a drain and marks its nodes. Raises: `PreconditionFailed` if no active node is left to lead a shard."""
     _check_not_leaving(metadata, spec.nodes)
     metadata = with_node_state(metadata, spec.nodes, NodeState.DRAINED)
     leaderless = [
@@ -219,9 +201,7 @@ def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> Cluste
 
 
 def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> ClusterMetadata:
-    """Accepts a job that undoes a drain: returns the cluster metadata in which the nodes may lead shards and get
-    replicas again, with the job recorded as done.
-    """
+    """Makes the nodes active again, and records the job as done."""
     _check_not_leaving(metadata, spec.nodes)
     if all(metadata.is_active(node) for node in spec.nodes):
         return metadata
@@ -231,11 +211,7 @@ def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> Cl
 
 
 def _admit_label(metadata: ClusterMetadata, job: Job, spec: LabelSpec) -> ClusterMetadata:
-    """Accepts a job that sets the zone, rack or host labels of nodes: returns the cluster metadata with the labels set
-    and the job recorded as done.
-
-    Raises: `InvalidRequest` for an invalid label.
-    """
+    """Sets the nodes' labels, and records the job as done. Raises: `InvalidRequest` for an invalid label."""
     _check_members(metadata, spec.nodes)
     for name, value in spec.labels.items():
         if name not in LABELS or (value and not is_valid_label(value)):
@@ -265,9 +241,7 @@ def _check_members(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None
 
 
 def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None:
-    """Raises `PreconditionFailed` if a job is decommissioning or replacing one of the nodes, and `InvalidRequest` if
-    one is not a member.
-    """
+    """Raises `PreconditionFailed` if one of the nodes is leaving, and `InvalidRequest` if one is not a member."""
     _check_members(metadata, nodes)
     for job in metadata.open_jobs():
         spec = job.spec
@@ -363,8 +337,6 @@ def cancel_job(
 
 
 def still_drained(metadata: ClusterMetadata, spec: DrainSpec) -> tuple[NodeId, ...]:
-    """Returns the nodes of a drain job that are still marked as drained (barred from leading and from getting
-    replicas). A later job may have undrained or removed the others.
-    """
+    """Returns the nodes of a drain that no later job has undrained or removed."""
     listed = metadata.nodes
     return tuple(node for node in spec.nodes if node in listed and listed[node].state is NodeState.DRAINED)

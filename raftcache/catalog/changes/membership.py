@@ -96,8 +96,7 @@ def with_replica_change(
 
 
 def _with_rebuild(metadata: ClusterMetadata, shard: ShardMetadata, node: NodeId, job_id: int) -> ClusterMetadata:
-    """Returns the cluster metadata with a change that replaces the shard's voter on `node` with a new replica on the
-    same node. The node creates the new replica after the old one has left the Raft group.
+    """Begins a change that replaces the voter on `node` with a new replica on the same node.
 
     Raises: `PreconditionFailed` if the shard has a change, or no voter on that node.
     """
@@ -184,14 +183,10 @@ def with_change_finished(
     now_ms: int = 0,
     failure: str = "",
 ) -> ClusterMetadata:
-    """Records the outcome of a shard's finished membership `change`: returns the cluster metadata without the change,
-    and with the Raft configuration `members` as the shard's replicas.
+    """Returns the metadata with `change` ended, if it is still listed, and with `members` as the shard's replicas.
 
-    The new replica takes the old one's position in the list. The first position is the preferred leader, so leaders
-    stay spread over the nodes. Replicas of a new shard that have yet to join stay listed.
-
-    A job that consists of only this change ends with it. A non-empty `failure` ends it as failed, with that reason.
-    Nothing changes if `change` is no longer the shard's change.
+    The new replica takes the old one's position in the list, so that preferred leaders stay spread over the nodes. A
+    job that consists of only this change ends with it, as failed if `failure` gives a reason.
     """
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
@@ -290,9 +285,7 @@ def next_step(
 
 
 def _removal_step(member: ReplicaId, raft: Raft) -> ChangeStep:
-    """Returns the step that removes `member` from the Raft group, or a step that waits if the rest would have no live
-    majority.
-    """
+    """Returns the step that removes `member`, or one that waits if the rest would have no live majority."""
     # A configuration takes effect when it is appended, so one without a live majority would stop the shard.
     if not _has_majority(raft, without=member):
         return WaitStep(f"a majority of the voters without replica {member} to respond and catch up")
@@ -300,9 +293,7 @@ def _removal_step(member: ReplicaId, raft: Raft) -> ChangeStep:
 
 
 def _has_majority(raft: Raft, *, without: ReplicaId = NO_REPLICA) -> bool:
-    """Returns whether a majority of the voters acknowledges new entries, as if the voter `without` were removed from the
-    group.
-    """
+    """Returns whether a majority of the voters, not counting `without`, acknowledges new entries."""
     live = {member for member in raft.progress if replicates(raft.health_of(member))}
     return failure_tolerance(set(raft.configuration.voters) - {without}, live) >= 0
 
@@ -327,9 +318,7 @@ def next_repair_step(shard: ShardMetadata, raft: Raft, *, own: ReplicaId, next_r
 
 
 def pending_configuration(raft: Raft) -> str:
-    """Returns what the leader must wait for before the current Raft configuration is final, as text for operators, or
-    "" if it is final.
-    """
+    """Returns what must happen before the Raft configuration is final, as text for operators, or ""."""
     if raft.configuration.voters_outgoing:
         return "the joint configuration to be left"
     if raft.configuration_index > raft.commit:
@@ -339,9 +328,7 @@ def pending_configuration(raft: Raft) -> str:
 
 
 def learner_lag(raft: Raft, learner: ReplicaId, lag_entries_max: int) -> str:
-    """Returns what the leader must wait for before it can promote the learner, as text for operators, or "" if the
-    learner has caught up.
-    """
+    """Returns what must happen before the learner can be promoted, as text for operators, or ""."""
     progress = raft.progress.get(learner)
     if progress is None or progress.match == 0:
         return f"learner {learner} to receive its first snapshot"
@@ -362,16 +349,13 @@ class FailureTolerance:
 
 
 def failure_tolerance(voters: set[ReplicaId], live: set[ReplicaId]) -> int:
-    """Returns how many more of the `live` voters may fail without a loss of quorum. It is negative if the quorum is
-    lost already.
-    """
+    """Returns how many more voters may fail without a loss of quorum. It is negative if the quorum is lost."""
     return len(voters & live) - (len(voters) // 2 + 1)
 
 
 def tolerance_of(configuration: Configuration, change: ReplicaChange, live: set[ReplicaId]) -> FailureTolerance:
-    """Returns how many more voters may fail without a loss of quorum, before and after `change`.
-
-    An incoming replica counts as live, because it votes only once it has caught up.
+    """Returns the failure tolerance before and after `change`. An incoming replica counts as live, because it votes
+    only once it has caught up.
     """
     before = set(configuration.voters)
     if change.action == "cancel":

@@ -25,11 +25,11 @@ from raftcache.ids import NodeId
 def replace_host(
     metadata: ClusterMetadata, *, old: list[NodeId], new: list[NodeIdentity], origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with one job for each of the `old` nodes, which moves its replicas to one of the
-    `new` nodes (its successor) and then removes it. The `new` nodes are the server processes of one machine.
+    """Returns the metadata with a job for each `old` node that replaces it by one of `new`, the nodes of one host.
 
     All of `new` join the cluster, however many they are. A repeated call changes nothing, although by then some of
     `old` may have left, and their names may refer to their successors.
+
     Raises: `InvalidRequest` if `old` is empty or has a node that is no member; `PreconditionFailed` if a new node
     cannot be a successor.
     """
@@ -58,11 +58,7 @@ def replace_host(
 
 
 def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
-    """Checks that the node offered as a replacement holds no replicas, unless it takes part in an unfinished
-    replacement.
-
-    Raises: `PreconditionFailed` otherwise, because its address was probably given by mistake.
-    """
+    """Raises `PreconditionFailed` if the successor is a working member: its address is probably a mistake."""
     node = found.entry.node
     held = [shard.shard for shard in metadata.shards_on((node,))]
     if held and not any(node in (spec.node, spec.successor) for _, spec in _open_replacements(metadata)):
@@ -73,9 +69,7 @@ def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
 
 
 def replacements_by(metadata: ClusterMetadata, new: list[NodeIdentity]) -> list[tuple[Job, ReplaceSpec]]:
-    """Returns `(job, spec)` for each job, finished or not, in which one of the `new` nodes replaces an old node of the
-    cluster, oldest first.
-    """
+    """Returns the jobs, open or ended, in which one of the `new` nodes is the successor, oldest first."""
     successors = {found.entry.node for found in new}
     jobs = [metadata.jobs[number] for number in sorted(metadata.jobs)]
     return [(job, job.spec) for job in jobs if isinstance(job.spec, ReplaceSpec) and job.spec.successor in successors]
@@ -122,9 +116,7 @@ def replace_node(
 
 
 def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
-    """Raises `PreconditionFailed` unless the successor may get a replica of every shard that the replaced node
-    holds.
-    """
+    """Raises `PreconditionFailed` unless the successor may get a replica of every shard of the replaced node."""
     successor = spec.successor
     predecessors = [other.node for _, other in _open_replacements(metadata) if other.successor == successor]
     for shard in metadata.shards_on(spec.nodes):
@@ -137,9 +129,7 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
 
 
 def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
-    """Returns `(job, spec)` for each unfinished job that replaces one node by another, except those that are being
-    cancelled.
-    """
+    """Returns the open node replacements that are not being cancelled."""
     return [
         (job, job.spec)
         for job in metadata.open_jobs()
@@ -177,9 +167,6 @@ def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
 def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, found: NodeIdentity, realm: str) -> bool:
     """Returns whether the node `found`, which answered at the address of the member `listed`, may replace that member
     without an operator, as after a restart with an empty disk.
-
-    It must have the member's name and address, and not be another working member. It must also have the cluster's
-    `realm` (a configured name that keeps copies of a cluster, such as staging, apart).
     """
     entry = found.entry
     same_place = (entry.name, entry.peer_address, found.realm) == (listed.name, listed.peer_address, realm)

@@ -108,7 +108,7 @@ def choose_staying(
 def with_voters_added(
     metadata: ClusterMetadata, shard: ShardMetadata, nodes: list[NodeId], job_id: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a change begun, for the job `job_id`, that gives the shard a voter on each of `nodes`."""
+    """Returns the metadata with a change begun that gives the shard a voter on each of `nodes`."""
     first = metadata.next_replica
     joining = [ReplicaMetadata(ReplicaId(first + place), node, "joining") for place, node in enumerate(nodes)]
     change = ReplicaCountChange(incoming=tuple(placed.replica for placed in joining), id=job_id)
@@ -119,9 +119,7 @@ def with_voters_added(
 def with_voters_removed(
     metadata: ClusterMetadata, shard: ShardMetadata, staying: tuple[NodeId, ...], job_id: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a change begun, for the job `job_id`, that removes all replicas of the shard but those
-    on the nodes `staying`.
-    """
+    """Returns the metadata with a change begun that removes the shard's replicas outside the nodes `staying`."""
     outgoing = tuple(placed.replica for placed in shard.replicas if placed.node not in staying)
     return with_change(metadata, shard, ReplicaCountChange(outgoing=outgoing, id=job_id))
 
@@ -129,9 +127,7 @@ def with_voters_removed(
 def _with_members_recorded(
     metadata: ClusterMetadata, *, shard_id: ShardId, change: ReplicaCountChange, members: Configuration
 ) -> ClusterMetadata:
-    """Returns the metadata with the shard's `change` ended, and with its list of replicas updated from the Raft
-    configuration `members`. It returns `metadata` unchanged if `change` is no longer in progress.
-    """
+    """Ends `change`, if it is still listed, and updates the shard's replicas from `members`."""
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
         return metadata

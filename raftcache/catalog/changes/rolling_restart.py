@@ -27,11 +27,9 @@ def record_rolling_restart(
     now_ms: int,
     origin: JobOrigin = OPERATOR,
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with the progress of a rolling restart recorded in its job. The CLI command that
-    restarts the nodes reports this progress.
+    """Returns the metadata with a command's progress recorded in its job. The first report creates the job, or takes
+    over a paused one. `note` says what the command waits for.
 
-    The command's first report creates the job, or takes over a paused one. `note` says what the command waits for, and
-    `finished` ends the job.
     Raises: `PreconditionFailed` if the command must stop, because its job was cancelled or another command drives a
     rolling restart.
     """
@@ -68,8 +66,7 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
 def _with_runner(
     metadata: ClusterMetadata, restart: RollingRestartSpec, origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with a rolling restart job assigned to the CLI command whose id is `restart.runner`.
-    It continues a paused job for the same release, or else creates a new one.
+    """Gives `restart.runner` a paused job for the same release, or else a new job.
 
     Raises: `PreconditionFailed` if another command is driving a rolling restart.
     """

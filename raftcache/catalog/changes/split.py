@@ -117,9 +117,7 @@ def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
 
 
 def _with_voters(metadata: ClusterMetadata, *, child: ShardMetadata) -> ClusterMetadata:
-    """Returns the metadata with all replicas of the new shard `child` listed as voters. It returns `metadata` unchanged
-    if the shard has been changed or removed since `child` was read.
-    """
+    """Lists all replicas of `child` as voters, unless its entry has changed since it was read."""
     if metadata.shards.get(child.shard) != child:
         return metadata
     voters = tuple(replace(placed, membership="voter") for placed in child.replicas)
@@ -135,9 +133,7 @@ def with_split_cancelled(metadata: ClusterMetadata, parent: ShardMetadata) -> Cl
 
 
 def listed_split(metadata: ClusterMetadata, parent: ShardId, first_child: ShardId) -> Split | None:
-    """Returns the split in progress of the shard `parent`. Returns None if there is no such split, or if its first new
-    shard is not `first_child`.
-    """
+    """Returns the split in progress of `parent`, or None unless `first_child` is its first child."""
     shard = metadata.shards.get(parent)
     split = shard.change if shard is not None else None
     return split if isinstance(split, Split) and split.first_child == first_child else None
@@ -156,9 +152,7 @@ def with_split_progress(
 def with_split_finished(
     metadata: ClusterMetadata, *, parent: ShardId, first_child: ShardId, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with the slots of the closed shard `parent` given to its two children, and with the job
-    done. Both children must be open.
-    """
+    """Returns the metadata with the parent's slots given to its children, which must be open, and the job done."""
     split = listed_split(metadata, parent, first_child)
     if split is None:
         return metadata
@@ -176,10 +170,8 @@ def with_split_finished(
 def with_split_aborted(
     metadata: ClusterMetadata, *, parent: ShardId, first_child: ShardId, why: str, may_retry: bool, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with the aborted split of the shard `parent` removed, together with its two new shards.
-
-    If the split's job was being cancelled, it ends as cancelled. Otherwise, with `may_retry`, it is queued again, at
-    most `RETRIES_MAX` times. In all other cases it fails with the reason `why`.
+    """Returns the metadata without the split and its children. With `may_retry` the job is queued again, at most
+    `RETRIES_MAX` times; otherwise it fails with the reason `why`. A job that was being cancelled ends as cancelled.
     """
     split = listed_split(metadata, parent, first_child)
     if split is None:
@@ -199,9 +191,7 @@ def with_split_aborted(
 
 
 def without_closed_shards(metadata: ClusterMetadata, due: set[ShardId]) -> ClusterMetadata:
-    """Returns the metadata without the shards in `due`, so that nodes delete their replicas. A shard is only removed if
-    a split has closed it.
-    """
+    """Returns the metadata without the closed shards among `due`, so that nodes delete their replicas."""
     gone = {
         number for number in due & metadata.shards.keys() if isinstance(metadata.shards[number].change, ClosedShard)
     }

@@ -71,8 +71,8 @@ def place_children(
 
 
 def in_slot_order(metadata: ClusterMetadata, placement: list[list[NodeId]], at: Slot) -> list[list[NodeId]]:
-    """Returns a result of `place_children` as the nodes of the shard below the slot `at`, and those of the shard that
-    begins there. The shard that gets a pinned `CLUSTER_PORT_NAMESPACE` keeps the parent's preferred leader.
+    """Orders a result of `place_children` by slots, for a split at `at`. The child that gets a pinned
+    `CLUSTER_PORT_NAMESPACE` keeps the parent's preferred leader.
     """
     namespace = metadata.namespaces.by_name.get(CLUSTER_PORT_NAMESPACE)
     if namespace is not None and is_pinned(namespace.number) and pinned_slot(namespace.number) >= at:

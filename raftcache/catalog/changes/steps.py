@@ -14,7 +14,7 @@ from raftcache.raft.configuration import ConfigurationChange
 
 @dataclass(slots=True, frozen=True)
 class WaitStep:
-    """A step of a membership change in which the leader does nothing, because it must wait for `waits_for`."""
+    """The leader does nothing for now."""
 
     waits_for: str
     replica: ReplicaId = NO_REPLICA
@@ -23,7 +23,7 @@ class WaitStep:
 
 @dataclass(slots=True, frozen=True)
 class ReconfigureStep:
-    """A step of a membership change in which the leader proposes a new Raft configuration."""
+    """The leader proposes a new Raft configuration."""
 
     change: ConfigurationChange
     waits_for: str
@@ -31,16 +31,12 @@ class ReconfigureStep:
 
 @dataclass(slots=True, frozen=True)
 class TransferLeaderStep:
-    """A step of a membership change in which the leader transfers its leadership, because it is the replica to be
-    removed.
-    """
+    """The leader transfers its leadership, because it is the replica to be removed."""
 
 
 @dataclass(slots=True, frozen=True)
 class UpdateMetadataStep:
-    """A step of a membership change in which the leader applies `transform` to the cluster metadata, to record an
-    outcome.
-    """
+    """The leader records an outcome by applying `transform` to the cluster metadata."""
 
     transform: Callable[[ClusterMetadata], ClusterMetadata]
     waits_for: str
