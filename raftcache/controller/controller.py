@@ -22,9 +22,7 @@ from raftcache.shard.settings import MS
 
 @dataclass(slots=True)
 class ControllerParts:
-    """The components that do the cluster-wide background work (running jobs, replacing nodes, allocating quotas,
-    balancing) during one Raft term in which this node leads the catalog (shard 0, which stores the cluster metadata).
-    """
+    """The parts of the controller for one term of the catalog."""
 
     term: int
     job_runner: JobRunner
@@ -35,9 +33,7 @@ class ControllerParts:
 
 
 class Controller:
-    """Runs the cluster-wide background work while this node leads the catalog (shard 0): jobs, node replacement, quota
-    allocation and balancing. Every node has one, and it is idle on all but the catalog's leader.
-    """
+    """Runs the controller's parts. Every node has one, which is idle unless the node leads the catalog."""
 
     def __init__(
         self,
@@ -62,10 +58,7 @@ class Controller:
         """
 
     def tick(self) -> None:
-        """Advances the cluster-wide background work (jobs, node replacement, quotas, balancing) by one timer tick if
-        this node leads the shard that stores the cluster metadata. It starts or stops that work when the leadership
-        changes.
-        """
+        """Starts or stops the parts if the catalog's leader has changed, and ticks those that run."""
         parts = self._follow_term()
         self._last_metadata = self._registry.metadata
         self._count_absences()
@@ -76,9 +69,7 @@ class Controller:
             self._tick_balancer(parts)
 
     def notices(self) -> list[str]:
-        """Returns messages for `raftcache status` about what the balancer should do and cannot, such as rebuilding a
-        dead node's replicas.
-        """
+        """Returns messages for `raftcache status` about what the balancer should do and cannot."""
         return self.parts.balancer.notices if self.parts and self.parts.balancer else []
 
     def split_notices(self) -> list[str]:
@@ -91,9 +82,7 @@ class Controller:
         return [job.id for job in self._registry.metadata.jobs.values() if job.is_stalled(now_ms)]
 
     def stop(self) -> None:
-        """Stops the cluster-wide background work on this node, such as balancing and quota allocation. Their rounds in
-        progress will change nothing.
-        """
+        """Stops the parts. Their rounds in progress will change nothing."""
         parts, self.parts = self.parts, None
         if parts is not None:
             parts.quota_allocator.stop()
@@ -101,11 +90,7 @@ class Controller:
                 parts.balancer.stop()
 
     def _follow_term(self) -> ControllerParts | None:
-        """Makes sure that the cluster-wide background work runs only while this node leads the catalog (the shard that
-        stores the cluster metadata), with new components for each Raft term.
-
-        Returns the running components, or None if this node does not lead.
-        """
+        """Returns the parts of the current term, replacing older ones, or None if this node does not lead."""
         env, registry = self._env, self._registry
         catalog = registry.local(CATALOG_SHARD)
         term = catalog.raft.term if catalog is not None and catalog.is_leader else None
@@ -121,9 +106,7 @@ class Controller:
         return self.parts
 
     def _tick_balancer(self, parts: ControllerParts) -> None:
-        """Lets the balancer do its periodic work, and creates it if necessary. The balancer is stopped instead while
-        automatic repair, balancing and splits are switched off and no job needs its load reports.
-        """
+        """Ticks the balancer, which exists only while a setting or an open job needs it."""
         metadata = self._registry.metadata
         settings = metadata.settings
         # Open jobs need the load reports even if healing and balancing are off.
@@ -135,11 +118,8 @@ class Controller:
             parts.balancer = None
 
     def _count_absences(self) -> None:
-        """Adds one timer tick to the time for which each disconnected node has been unreachable. If this node later
-        takes over the balancing, it thus knows at once which nodes are dead.
-
-        It counts only if this node has a replica of the catalog (the shard that stores the cluster metadata), and only
-        while that replica knows a leader. Otherwise this node may be the one that is cut off.
+        """Adds a tick to `_away_ms`, but only while this node's replica of the catalog knows a leader. Otherwise this
+        node may be the one that is cut off.
         """
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is None:

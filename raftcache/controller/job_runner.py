@@ -26,9 +26,7 @@ from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS: Final = 2
-"""The number of ticks between two steps of the open jobs. The shards' leaders advance their membership changes as
-often.
-"""
+"""The ticks between two steps of the open jobs. Leaders advance their membership changes as often."""
 GIVE_UP_AFTER_NS: Final = 60_000 * MS
 """How long the receiving node of a move may be down, full, stuck or unreachable from the shard's leader before the move
 is given up. A restart takes less.
@@ -48,11 +46,8 @@ COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
 
 
 def count_led_shards(registry: ReplicaRegistry, job_id: int) -> int | None:
-    """Returns the number of shards that this node still leads, which shows whether the job that drains it (moves its
-    leaderships away) has finished.
-
-    Returns None if the node has not learned of the job `job_id` yet. Until it has, it still accepts leaderships, so a
-    count of 0 would prove nothing.
+    """Returns the number of shards that this node leads, or None if it has not learned of the drain `job_id` yet. Until
+    then it accepts leaderships, so a count of 0 would prove nothing.
     """
     if job_id not in registry.metadata.jobs:
         return None
@@ -60,9 +55,7 @@ def count_led_shards(registry: ReplicaRegistry, job_id: int) -> int | None:
 
 
 class JobRunner:
-    """Advances the cluster's open jobs, such as replica moves and decommissions, during one term in which this node
-    leads the catalog (shard 0).
-    """
+    """Advances the open jobs during one term of the catalog."""
 
     def __init__(
         self,
@@ -72,20 +65,12 @@ class JobRunner:
         metadata: ReplicatedDocument[ClusterMetadata],
         logged: ClusterMetadata,
     ) -> None:
-        """Creates the runner that advances the cluster's jobs, such as replica moves and decommissions, by writing
-        their steps to `metadata`.
-
-        `logged` is the version of the cluster metadata up to which earlier leaders have logged the starts and ends of
-        jobs, so that none is logged twice.
-        """
         self._env = env
         self._registry = registry
         self._metadata = metadata
         self._leader_transfers = leader_transfers
         self._logged = logged
-        """The version of the cluster metadata up to which job events have been logged, by this node or by an earlier
-        leader.
-        """
+        """The version of the metadata up to which this or an earlier leader has logged job events."""
         self._away_since_ns: dict[NodeId, int] = {}
         """For each node without a connection, the monotonic time at which that was first seen."""
         self._unable_since_ns: dict[NodeId, int] = {}
@@ -105,11 +90,7 @@ class JobRunner:
         self._writing = False
 
     def tick(self, receivers: ReceiverInfo) -> None:
-        """Logs the jobs (such as replica moves and decommissions) that began or ended, and writes the next step of
-        every unfinished job to the cluster metadata.
-
-        `receivers` is what the balancer knows about the nodes' ability to receive replicas.
-        """
+        """Logs the jobs that began or ended, and writes the next step of every open job."""
         metadata = self._registry.metadata
         before, self._logged = self._logged, metadata
         if metadata is not before:
@@ -128,9 +109,7 @@ class JobRunner:
             self._metadata.update(step, self._on_written)
 
     def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
-        """Allows the next step of the jobs to be written, now that the previous update of the cluster metadata has
-        ended. A failed update needs no handling, because the step is computed again.
-        """
+        """Allows the next write. A failed one needs no handling, because the step is computed again."""
         self._writing = False
 
     def _log_events(self, before: Job | None, job: Job) -> None:
@@ -142,11 +121,7 @@ class JobRunner:
             observer.event("job_ended", job=job.id, what=job.what, state=job.state.value, reason=job.note)
 
     def _gather_conditions(self, metadata: ClusterMetadata, receivers: ReceiverInfo) -> NodeConditions:
-        """Returns what jobs need to know about the nodes to take their next step: which are connected, out of space, or
-        have a hanging disk. The caller fills in `now_ms`.
-
-        It also asks the nodes that are being drained how many shards they still lead.
-        """
+        """Returns the nodes' conditions without `now_ms`, and asks draining nodes how many shards they lead."""
         network, now_ns = self._env.network, self._env.clock.monotonic_ns()
         live = {node for node in metadata.nodes if node == self._registry.node or network.connected(node)}
         self._away_since_ns = {
@@ -184,9 +159,8 @@ class JobRunner:
         )
 
     def _retention_over(self, metadata: ClusterMetadata, full: set[NodeId], now_ns: int) -> set[ShardId]:
-        """Returns the shards that a split has closed, and that this leader has seen closed for the time of the setting
-        `split.retention`. No wall clock is used, so a wrong one cannot remove a shard early. `full` are the nodes
-        that refuse writes for lack of space.
+        """Returns the shards that this leader has seen closed for `split.retention`. No wall clock is used, so a wrong
+        one cannot remove a shard early.
         """
         before, self._closed_since_ns, over = self._closed_since_ns, {}, set()
         for shard in metadata.shards.values():
@@ -203,12 +177,7 @@ class JobRunner:
     def _blocked_for_long(
         self, metadata: ClusterMetadata, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
     ) -> set[tuple[ShardId, NodeId]]:
-        """Returns `(shard, receiving node)` of the replica moves that should be given up, because the shard's leader
-        has been unable to copy the replica for `GIVE_UP_AFTER_NS`.
-
-        `blocked` lists, by shard, the nodes to which it cannot copy now. The method remembers since when that has been
-        so.
-        """
+        """Updates `_blocked_since_ns`, and returns the moves that have been blocked for `GIVE_UP_AFTER_NS`."""
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():
             for receiver in metadata.shards[shard].receiving_nodes() if shard in metadata.shards else ():
@@ -217,9 +186,7 @@ class JobRunner:
         return {change for change, since_ns in self._blocked_since_ns.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}
 
     def _count_leaderships(self, job_id: int, node: NodeId, now_ns: int) -> None:
-        """Updates the number of shards that a draining node leads: by asking it, or as 0 if it has been unreachable for
-        long enough.
-        """
+        """Asks a draining node how many shards it leads, or assumes 0 if it has long been unreachable."""
         settings = self._env.settings
         if node not in self._away_since_ns:
             self._env.rpc.call(node, COUNT_LED_SHARDS, job_id, partial(self._on_counted, job_id, node))
@@ -227,8 +194,5 @@ class JobRunner:
             self._leading[job_id, node] = 0
 
     def _on_counted(self, job_id: int, node: NodeId, count: int | RaftCacheError | None) -> None:
-        """Stores a node's answer on how many shards it still leads, for the job that drains it. An error, or None from
-        a node that does not know the job yet, is ignored.
-        """
         if isinstance(count, int):
             self._leading[job_id, node] = count

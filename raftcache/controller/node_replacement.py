@@ -26,11 +26,7 @@ RPC_TIMEOUT_NS = 2_000 * MS
 
 
 class NodeReplacement:
-    """Detects that a member of the cluster has restarted with an empty disk, and submits the job that rebuilds its
-    replicas. It runs on the leader of the shard that stores the cluster metadata.
-
-    Such a member appears as a new node with the old one's name and address.
-    """
+    """Replaces a member when a new node appears with its name and address."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, metadata: ReplicatedDocument[ClusterMetadata]) -> None:
         self._env = env
@@ -38,14 +34,10 @@ class NodeReplacement:
         self._registry = registry
         self._metadata = metadata
         self._reported: set[NodeId] = set()
-        """The members for which an `address_taken` event has been logged, because another node answers at their
-        address.
-        """
+        """The members for which an `address_taken` event has been logged."""
 
     def tick(self) -> None:
-        """Periodically looks for members that have restarted with an empty disk: it asks each unknown node that answers
-        at a member's address who it is.
-        """
+        """Periodically asks each unknown node that answers at a member's address for its identity."""
         if not self._env.timers.is_due(STEP_EVERY_TICKS):
             return
         metadata = self._registry.metadata
@@ -58,10 +50,7 @@ class NodeReplacement:
                 self._env.rpc.call_address(address, IDENTIFY_NODE, None, on_response, self._deadline_ns())
 
     def _on_identified(self, listed: NodeMetadata, response: NodeIdentity | RaftCacheError) -> None:
-        """Handles the identity that an unknown node at the address of the member `listed` has reported. If it is that
-        member with an empty disk, a job is submitted that moves the member's replicas to it, and it is invited into the
-        cluster.
-        """
+        """Replaces the member `listed` by the node at its address, if that is its automatic successor."""
         if isinstance(response, IdentityMismatch):
             self._report_stranger(listed, response.message)
         if isinstance(response, RaftCacheError):
@@ -82,26 +71,17 @@ class NodeReplacement:
         self._metadata.update(transform, partial(self._invite, found.entry))
 
     def _report_stranger(self, listed: NodeMetadata, reason: str) -> None:
-        """Logs an `address_taken` event because another node answers at the address of the member `listed`.
-
-        It logs only once while that lasts, and not at all if the member's entry has changed since the address was
-        probed.
-        """
+        """Logs `address_taken` once, unless the member's entry has changed since its address was probed."""
         if listed.node not in self._reported and self._registry.metadata.nodes.get(listed.node) == listed:
             self._reported.add(listed.node)
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
     def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Makes the node `entry`, which replaces a member, join the cluster, by sending it the updated cluster metadata
-        `outcome`. Nothing is sent if that update failed, or did not accept the node.
-
-        If the request is lost, the node is found and invited again by a later search.
-        """
+        """Invites the node `entry` if `outcome` has it as a successor. A later search repeats a lost invitation."""
         if isinstance(outcome, ClusterMetadata) and is_expected_successor(outcome, entry.node):
             self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
             address, invitation = parse_address(entry.peer_address), pack_document(outcome)
             self._env.rpc.call_address(address, JOIN_CLUSTER, invitation, ignore_response, self._deadline_ns())
 
     def _deadline_ns(self) -> int:
-        """Returns the deadline, in monotonic nanoseconds, for an RPC to another node that is sent now."""
         return self._env.clock.monotonic_ns() + RPC_TIMEOUT_NS

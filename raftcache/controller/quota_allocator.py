@@ -78,11 +78,7 @@ class UsageRound:
 
 
 class QuotaAllocator:
-    """Divides the byte and key limits of each namespace over the shards according to their usage, and sends each shard
-    its shares.
-
-    An instance lives for one `term` in which this node leads the catalog (shard 0).
-    """
+    """Sends each shard its shares of the namespaces' limits, during one `term` of the catalog."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, submit: Callable[[Sequence[Request], ReplySink], None], term: int
@@ -110,9 +106,7 @@ class QuotaAllocator:
         self._round = None
 
     def tick(self) -> None:
-        """Begins a round of quota allocation if one is due: it collects the shards' usage, in order to divide the byte
-        and key limits of each namespace over them anew.
-        """
+        """Begins a round if one is due."""
         metadata = self._registry.metadata
         if metadata.epoch != self._seen_epoch:
             self._seen_epoch, self._idle = metadata.epoch, not metadata.namespaces.epoch
@@ -125,9 +119,7 @@ class QuotaAllocator:
             self._begin_round()
 
     def _begin_round(self) -> None:
-        """Begins a round of quota allocation by asking all nodes for the namespace usage of the shards that they
-        lead.
-        """
+        """Asks all nodes for the namespace usage of the shards that they lead."""
         registry, clock = self._registry, self._env.clock
         others = sorted(node for node in registry.metadata.nodes if node != registry.node)
         own = read_reports(node_usage(self._env, registry, leaders_only=True))
@@ -139,9 +131,7 @@ class QuotaAllocator:
         self._maybe_end_round(round_)
 
     def _on_reply(self, round_: UsageRound, node: NodeId, usage: NamespaceUsageReport | RaftCacheError) -> None:
-        """Adds one node's report of its shards' namespace usage to the running round of quota allocation, and ends the
-        round if it is complete. An error counts as a response without reports.
-        """
+        """Adds a node's reports to the round. An error counts as a response without reports."""
         round_.awaited.discard(node)
         if not isinstance(usage, RaftCacheError):
             try:
@@ -161,8 +151,8 @@ class QuotaAllocator:
             self._take_step(round_, self._allocate(slots, reports))
 
     def _take_step(self, round_: UsageRound, steps: Iterator[bool]) -> None:
-        """Runs the next of the `steps` of a round of quota allocation, and schedules the step after it. The round ends
-        only after the last step, so that no usage reports are collected while quotas are still being sent.
+        """Runs one of `steps`, and schedules the next. The round ends only after the last, so that no reports are
+        collected while allocations are still being sent.
         """
         if round_ is not self._round:
             return
@@ -172,11 +162,8 @@ class QuotaAllocator:
             self._round = None
 
     def _allocate(self, slots: dict[ShardId, SlotRanges], reports: dict[ShardId, ReplicaUsageReport]) -> Iterator[bool]:
-        """Computes new quota shares from the shards' usage `reports`, and sends them to the shards whose shares or
-        namespaces are out of date.
-
-        `slots` has the ranges of hash slots that each shard owns. It is a generator that yields True wherever the event
-        loop should run. A pause does no harm, because an allocation replaces only the one that was reported.
+        """Computes new allocations, and sends those that have changed. It yields True wherever the event loop should
+        run. A pause does no harm, because an allocation replaces only the one that was reported.
         """
         listed = self._registry.metadata.namespaces
         # A shard's leader may have added allocations of its own since the last one that was sent.
@@ -208,9 +195,7 @@ class QuotaAllocator:
                     self._send(shard, listed.allocation(stamp, shares))
 
     def _send(self, shard: ShardId, allocation: QuotaAllocation) -> None:
-        """Proposes new namespace settings and quota shares to a shard. The result is ignored, because the next round's
-        report shows it.
-        """
+        """Proposes an allocation to a shard. The result is ignored, because the next round's report shows it."""
         self._sent[shard] = max(allocation.stamp[1], self._sent.get(shard, 0))
         self._in_flight.add(shard)
         deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.limits.leader_timeout_ns
@@ -264,11 +249,7 @@ class _QuotaSplit:
         return [QuotaShare(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]
 
     def _divide(self, limit: int, known: list[int], claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-        """Divides a namespace's byte or key `limit` over the shards, and returns each shard's share.
-
-        `claims` has each shard's current share and usage, and `known` the value of the limit that each shard was last
-        told. `evicts` says whether the namespace evicts keys, so that a share may be less than the usage.
-        """
+        """Returns each shard's share of `limit`. `known` has the limit that each shard was last told."""
         if limit == UNLIMITED:
             return [UNLIMITED] * len(claims)
         if self._settled:

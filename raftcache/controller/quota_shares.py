@@ -24,9 +24,7 @@ GAIN_PARTS: Final = 128
 
 @dataclass(slots=True)
 class QuotaClaim:
-    """One shard's current share of a namespace's limit, and its demand for it. The amounts are either all bytes or all
-    keys.
-    """
+    """One shard's current share of a limit, and its demand. The amounts are either all bytes or all keys."""
 
     slots: int
     """The number of hash slots that the shard owns."""
@@ -41,10 +39,8 @@ class QuotaClaim:
 
 
 def first_share(limit: int, ranges: SlotRanges) -> int:
-    """Returns the share of a namespace's new byte or key `limit` for the shard that owns the slots in `ranges`.
-
-    It rounds at the ends of the ranges, so the shares add up to the limit even if a split happens after only some of
-    the shards have got theirs.
+    """Returns the share of a new `limit` for the slots in `ranges`. It rounds at the ends of the ranges, so the shares
+    add up to the limit even if a split happens after only some of the shards have got theirs.
     """
     return sum([limit * hi // SLOT_COUNT - limit * lo // SLOT_COUNT for lo, hi in ranges])
 
@@ -59,12 +55,7 @@ def scaled_share(limit: int, ranges: SlotRanges, *, old_limit: int, old_share: i
 
 
 def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """Returns each shard's next share of a namespace's byte or key `limit`, given its current share and usage in
-    `claims`. The result is one step towards `ideal_shares`.
-
-    A share grows only by quota that is free already, so the shares never add up to more than the limit. They stay as
-    they are while no shard is short of quota.
-    """
+    """Returns the shares after one step towards `ideal_shares`. They stay as they are while no shard is short."""
     ideal = ideal_shares(limit, claims, evicts=evicts)
     short = [_is_short(claim, share) for claim, share in zip(claims, ideal, strict=True)]
     # A shard may have filled its old share before the smaller one reached it.
@@ -80,10 +71,8 @@ def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[i
 
 
 def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """Returns the share of a namespace's byte or key `limit` that each shard should have, given its usage and its
-    number of hash slots in `claims`. The shares add up to the limit.
-
-    `evicts` says whether the namespace evicts keys, so that a share may be less than the shard's usage.
+    """Returns the shares that the shards should have, which add up to `limit`. If the namespace `evicts`, a share may
+    be less than the shard's usage.
     """
     slots, used = [claim.slots for claim in claims], [claim.used for claim in claims]
     if evicts:
@@ -115,9 +104,7 @@ def apportion(total: int, weights: list[int]) -> list[int]:
 
 
 def _is_short(claim: QuotaClaim, ideal: int) -> bool:
-    """Returns whether it is worthwhile to raise a shard's share of a namespace's quota to `ideal`: a write that it
-    refused would then fit, or it has less than half the unused quota that it should have.
-    """
+    """Returns whether raising the share to `ideal` lets a refused write fit, or more than doubles the headroom."""
     headroom, ideal_headroom = claim.share - claim.used, ideal - claim.used
     if claim.wanted and headroom < claim.wanted <= ideal_headroom:
         return True
@@ -125,8 +112,8 @@ def _is_short(claim: QuotaClaim, ideal: int) -> bool:
 
 
 def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
-    """Returns how much of a namespace's `limit` each shard needs: its usage, plus the size of a write that it recently
-    refused for lack of quota, as far as the server allows. The shards that lack least are served first.
+    """Returns each shard's usage plus its recently refused write, as far as `limit` allows. The shards that lack least
+    are served first.
     """
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)

@@ -26,9 +26,7 @@ REQUESTS_PER_ROUND_MAX: Final = 8
 def with_automatic_split(
     metadata: ClusterMetadata, plan: SplitPlan, *, seen: ClusterMetadata, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with the split of `plan` submitted as a job. The plan was based on the version `seen`, and is
-    dropped if nodes or settings have changed or a job was submitted since.
-    """
+    """Returns the metadata with the planned split submitted, unless `seen`, the basis of the plan, is out of date."""
     is_current = (metadata.next_change, metadata.settings, metadata.nodes) == (
         seen.next_change,
         seen.settings,
@@ -82,8 +80,6 @@ class AutoSplitter:
         return plan.is_pending
 
     def _on_points(self, shard: ShardId, points: SplitPoints | RaftCacheError | None) -> None:
-        """Stores the split points that the leader of `shard` has sent. An error or None is ignored, because the next
-        balancing round asks again.
-        """
+        """Stores a shard's split points. After an error or None, the next round asks again."""
         if isinstance(points, SplitPoints):
             self._seen.points[shard], self._age_ms[shard] = points, 0

@@ -41,29 +41,19 @@ from raftcache.shard.settings import MS
 ROUND_MS: Final = 5_000
 """The time between two balancing rounds while no replica is moving."""
 BUSY_ROUND_MS: Final = 1_000
-"""The time between two balancing rounds while the balancer has moves in progress. A small replica moves within this
-time.
-"""
+"""The time between two rounds while the balancer has moves in progress. A small replica moves within this time."""
 ROUNDS_PER_WAIT: Final = 4
-"""The minimum number of balancing rounds within `heal.after` and within `balance.after`. Short settings make the rounds
-more frequent.
-"""
+"""The fewest rounds within `heal.after` and within `balance.after`. Short settings make rounds more frequent."""
 PAUSES_PER_SLICE: Final = 16
-"""The number of items taken from the planner's generator in one event-loop iteration. It takes a few milliseconds with
-100 nodes.
-"""
+"""The items taken from the planner in one event-loop iteration. That takes a few milliseconds with 100 nodes."""
 
 
 @dataclass(slots=True, frozen=True)
 class ReceiverInfo:
-    """What the balancer's last round found out about the nodes' ability to receive replicas. Jobs use it to choose
-    target nodes.
-    """
+    """What the last round found out about the nodes' ability to receive replicas. Jobs choose targets by it."""
 
     last_resorts: set[NodeId] = field(default_factory=set)
-    """The nodes that get a replica only if no other node can, because they are nearly full or a replica failed on them
-    recently.
-    """
+    """The nodes that get a replica only if no other can: they are nearly full, or a replica failed there lately."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
@@ -86,12 +76,7 @@ class _Plan:
 
 
 class Balancer:
-    """Keeps replicas and leaders spread evenly over the nodes, and replaces the replicas of dead nodes. It periodically
-    collects load reports from all nodes, plans replica moves and leader changes, and writes them to the cluster
-    metadata. Each round also lets `splits` decide on automatic splits.
-
-    An instance lives for at most one term in which this node leads the catalog (shard 0, which stores that metadata).
-    """
+    """Heals and balances the cluster, and runs automatic splits, for at most one term of the catalog."""
 
     def __init__(
         self,
@@ -100,16 +85,10 @@ class Balancer:
         metadata: ReplicatedDocument[ClusterMetadata],
         away_ms: dict[NodeId, int],
     ) -> None:
-        """Creates the balancer, which spreads replicas and leaders over the nodes by writing its decisions to
-        `metadata`.
-
-        `away_ms` says how long each disconnected node has been unreachable already, so that the wait before it counts
-        as dead does not start over.
-        """
+        """`away_ms` says how long each disconnected node has been unreachable already."""
         self.notices: list[str] = []
         """The last round's messages for `raftcache status` about what the balancer should do and cannot."""
         self.receivers = ReceiverInfo()
-        """What the last round found out about the nodes' ability to receive replicas. It is empty before the first."""
         self._env = env
         self._registry = registry
         self._metadata = metadata
@@ -146,10 +125,7 @@ class Balancer:
             self._env.rpc.call_all([self._registry.node, *metadata.nodes], LOAD_REPORT, None, on_reports)
 
     def _on_reports(self, passed_ms: int, outcomes: dict[NodeId, LoadReport | RaftCacheError]) -> None:
-        """Updates the statistics with the load reports of one round, and schedules the planning.
-
-        `passed_ms` is the time between the start of the previous round and the start of this one.
-        """
+        """Records the load reports, and schedules the planning. `passed_ms` is the time since the last round."""
         # Any error counts as silence: a node that cannot report cannot serve either.
         reports = {node: each if isinstance(each, LoadReport) else None for node, each in outcomes.items()}
         self._stats.record_round(reports, passed_ms, self._registry.metadata.settings)
@@ -157,11 +133,7 @@ class Balancer:
         self._env.scheduler.call_soon(partial(self._begin_planning, passed_ms))
 
     def _begin_planning(self, passed_ms: int) -> None:
-        """Starts to plan the replica moves and leader changes of one balancing round. It builds the planner's view of
-        the cluster from the collected load reports, and schedules the planner, which runs a few milliseconds at a time.
-
-        `passed_ms` is the time since the previous round.
-        """
+        """Builds the view of the cluster, shares it with jobs and automatic splits, and schedules the planner."""
         if self._stopped:
             return
         metadata, stats = self._registry.metadata, self._stats
@@ -189,9 +161,7 @@ class Balancer:
         self._env.scheduler.call_soon(partial(self._plan_slice, _Plan(metadata, plan(view))))
 
     def _plan_slice(self, planned: _Plan) -> None:
-        """Runs the planner for a few milliseconds and collects its decisions. Then it schedules the next slice, or
-        applies the finished plan.
-        """
+        """Runs the planner for a few milliseconds, and then schedules the next slice or applies the plan."""
         if self._stopped:
             return
         decisions = list(islice(planned.decisions, PAUSES_PER_SLICE))
@@ -206,9 +176,7 @@ class Balancer:
             self._apply_plan(planned)
 
     def _apply_plan(self, planned: _Plan) -> None:
-        """Writes the replica moves and leader changes that a balancing round has planned to the cluster metadata, and
-        logs what the planner should have done and could not.
-        """
+        """Writes the plan's steps to the cluster metadata, and logs its new notices."""
         for reason in planned.notices:
             if reason not in self.notices:
                 self._env.observer.event("balancer_blocked", reason=reason)
@@ -220,9 +188,7 @@ class Balancer:
             self._metadata.update(transform, partial(self._on_written, planned))
 
     def _on_written(self, planned: _Plan, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Ends a balancing round once the write of its decisions to the cluster metadata has finished, and logs each
-        shard that was assigned another leader. Replica moves and their cancels are logged elsewhere, as jobs.
-        """
+        """Ends the round, and logs the new preferred leaders. Moves and cancels are logged as jobs."""
         self._in_round = False
         if isinstance(outcome, RaftCacheError):
             return

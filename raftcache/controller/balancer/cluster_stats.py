@@ -45,12 +45,9 @@ SUSPECT_WAITS: Final = 10
 
 @dataclass(slots=True)
 class NodeStats:
-    """The balancer's statistics of one node: its latest load report, and how long it has been healthy, lagging or
-    silent.
-    """
+    """A node's latest load report, and how long it has been healthy, lagging or silent."""
 
     report: LoadReport | None = None
-    """The node's latest load report, or None if it has sent none."""
     silent_ms: int = 0
     """How long the node has not responded."""
     healthy_ms: int = 0
@@ -60,28 +57,20 @@ class NodeStats:
     bad_rounds: int = 0
     """The number of consecutive rounds in which the node was silent or slow."""
     failures: int = 0
-    """The number of the node's recent failures. Each one doubles the time for which it must be healthy before it gets
-    work again.
-    """
+    """The number of the node's recent failures. Each one doubles its probation."""
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
     """For each live node that this node cannot reach, the number of consecutive rounds in which that was so."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
-        """Returns the node's replicas that have not been running, because they failed or cannot be opened, for at least
-        `duration_ms`. It is empty if the node did not respond to the latest request for a load report.
-        """
+        """Returns the replicas stopped for at least `duration_ms`, or none if the node missed the last round."""
         if self.report is None or self.silent_rounds:
             return set()
         return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
 
     def health(self, settings: ClusterSettings) -> NodeHealth:
-        """Classifies the node for the balancer by its recent load reports.
-
-        It is dead (no response for `heal.after`), silent (no response for a shorter time), lagging (its event loop runs
-        late), steady (healthy for at least `balance.after`), or else unproven.
-        """
+        """Classifies the node by its recent load reports."""
         if self.silent_rounds >= ROUNDS_TO_FAIL:
             return NodeHealth.DEAD if self.silent_ms >= settings.heal_after_ms else NodeHealth.SILENT
         if self.lagging_rounds >= ROUNDS_TO_FAIL:
@@ -90,20 +79,15 @@ class NodeStats:
         return NodeHealth.STEADY if proven and not self.bad_rounds else NodeHealth.UNPROVEN
 
     def lost_percent(self, report: LoadReport) -> int:
-        """Returns the percentage of the time between the node's previous report and `report` that its event loop lost
-        to stalls.
-        """
+        """Returns the percentage of the time since the previous report that the event loop lost to stalls."""
         last = self.report or report
         return 100 * max(0, report.lost_ms - last.lost_ms) // max(1, abs(report.at_ms - last.at_ms))
 
     def record_round(
         self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int
     ) -> None:
-        """Updates the node's health statistics with its load `report` of one balancing round, which is None if it did
-        not respond.
-
-        `passed_ms` is the time since the last round. `usual_percent` is the percentage of its time for which the median
-        node's event loop was stalled; the node counts as lagging only if it is well above that.
+        """Records the node's `report`, which is None if it did not respond. `passed_ms` is the time since the last
+        round, and `usual_percent` the `lost_percent` of the median node.
         """
         well = False
         if report is None:
@@ -141,26 +125,16 @@ class ShardStats:
 
 
 class ClusterStats:
-    """The balancer's record of the health of all nodes and the load of all shards, accumulated from their periodic load
-    reports. It starts afresh when another node takes over the balancing.
-    """
+    """The health of all nodes and the load of all shards. It starts afresh with each leader of the catalog."""
 
     def __init__(self, away_ms: dict[NodeId, int] | None = None) -> None:
-        """Creates the balancer's statistics of nodes and shards, without any load report yet.
-
-        `away_ms` says how long each disconnected node has been unreachable already, which counts towards declaring it
-        dead.
-        """
+        """`away_ms` says how long each disconnected node has been unreachable already."""
         self.nodes = {node: NodeStats(silent_ms=silent_ms) for node, silent_ms in (away_ms or {}).items()}
         self.shards: dict[ShardId, ShardStats] = {}
         self.round = 0
 
     def record_round(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
-        """Updates the statistics with one round of load reports. `reports` has every node of the cluster, with None if
-        it did not respond.
-
-        `passed_ms` is the time since the last round.
-        """
+        """Records a round, `passed_ms` after the last. `reports` has every node, with None for a silent one."""
         self.round += 1
         self.nodes = {node: self.nodes.get(node) or NodeStats() for node in reports}
         lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
@@ -194,9 +168,7 @@ class ClusterStats:
         return broken
 
     def _measure(self, led: ShardLoad, at_ms: int, mean_ms: int) -> None:
-        """Stores a leader's report on its shard, and updates the shard's request rate as a moving average over
-        `mean_ms`. A report from an older term is ignored.
-        """
+        """Stores a report unless its term is old, and updates the shard's moving average over `mean_ms`."""
         known = self.shards.get(led.shard)
         if known is None:
             self.shards[led.shard] = ShardStats(led, at_ms, self.round)

@@ -27,7 +27,7 @@ class NodeHealth(Enum):
 
 @dataclass(slots=True, frozen=True)
 class NodeView:
-    """What the balancer's planner knows about one node: its failure domains, health and disk space."""
+    """What the planner knows about one node."""
 
     name: str
     locality: Locality
@@ -39,8 +39,7 @@ class NodeView:
     leaving: bool = False
     """Whether a decommission or replacement is moving the node's replicas, so that the balancer must not heal them."""
     suspect: bool = False
-    """Whether a replica failed on this node recently. If so, the node gets replicas only if no other node can take
-    them."""
+    """Whether a replica failed on this node recently, so that it gets replicas only as a last resort."""
     cpu_percent: int = 0
     """The CPU time that the node has used lately, in per cent of one core."""
 
@@ -52,9 +51,7 @@ class NodeView:
 
 @dataclass(slots=True, frozen=True)
 class MoveReplica:
-    """The planner's decision to move one replica between nodes. If source and target are the same node, the replica is
-    rebuilt there.
-    """
+    """The decision to move a replica. If source and target are the same node, the replica is rebuilt there."""
 
     shard: ShardId
     source: NodeId
@@ -64,9 +61,7 @@ class MoveReplica:
 
 @dataclass(slots=True, frozen=True)
 class PreferLeader:
-    """The balancer's decision that the voter on the node `target` should lead the shard, in place of the one on
-    `source`.
-    """
+    """The decision that the voter on `target` should lead the shard, in place of the one on `source`."""
 
     shard: ShardId
     source: NodeId
@@ -86,9 +81,7 @@ class CancelMove:
 
 @dataclass(slots=True, frozen=True)
 class CannotAct:
-    """The balancer's notice that it should replace lost replicas or even out the load, and cannot. The reason tells
-    operators what would help.
-    """
+    """A notice that the balancer should act and cannot. The reason tells operators what would help."""
 
     reason: str
 
@@ -98,17 +91,13 @@ Decision = MoveReplica | PreferLeader | CancelMove | CannotAct
 
 @dataclass(slots=True)
 class ShardView:
-    """What the balancer's planner knows about one shard: where its voters are, its size and load, and whether it may be
-    changed.
-    """
+    """What the planner knows about one shard."""
 
     shard: ShardId
     voters: tuple[NodeId, ...]
     """The nodes of the shard's voters, with the preferred leader first."""
     live_voters: tuple[NodeId, ...]
-    """The nodes of the voters that the shard's leader is in contact with, its own included. It is empty if the shard
-    has no leader.
-    """
+    """The nodes of the voters that are in sync, the leader's included. It is empty if there is no leader."""
     state_bytes: int = 0
     load: int = 0
     """The shard's requests per second."""
@@ -137,9 +126,7 @@ class ClusterView:
     shards: list[ShardView]
     """The catalog and the shards that serve slots, without those that a split is filling or has closed."""
     operator_active: bool = False
-    """Whether an operator is changing the cluster or did so recently. Balancing waits meanwhile, and healing does
-    not.
-    """
+    """Whether an operator is changing the cluster or did so recently. Balancing waits; healing does not."""
     is_splitting: bool = False
     """Whether a split is running or expected soon. It places its new shards on the emptiest nodes, so replicas are not
     moved there meanwhile.

@@ -36,19 +36,14 @@ BY_PLANNER: Final = "planner"
 def build_cluster_view(
     metadata: ClusterMetadata, stats: ClusterStats, *, now_ms: int, operator_active: bool
 ) -> ClusterView:
-    """Returns the planner's input, built from the cluster metadata and the statistics of the nodes' load reports.
-
-    `now_ms` is the wall-clock time. `operator_active` says that an operator is changing the cluster or did so recently.
-    """
+    """Returns the planner's input. `now_ms` is the wall-clock time."""
     return ClusterView(
         metadata.settings, _node_views(metadata, stats), _shard_views(metadata, stats, now_ms), operator_active
     )
 
 
 def last_resorts(stats: ClusterStats) -> set[NodeId]:
-    """Returns the nodes that should get a new replica only if no other node can take it: those with too little disk
-    space for the largest shard, and those on which a replica failed lately.
-    """
+    """Returns the nodes that lack disk space for the largest shard, or on which a replica failed lately."""
     needed = STATE_COPIES * max([each.report.state_bytes for each in stats.shards.values()], default=0) + SPARE_BYTES
     return {
         node
@@ -72,12 +67,7 @@ def snapshot_failures(stats: ClusterStats) -> dict[ShardId, str]:
 
 
 def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[ShardId, dict[NodeId, str]]:
-    """Returns `{shard: {node: reason}}` for the nodes that are up, but to which the shard's leader cannot copy a
-    replica.
-
-    The reason is text for operators. It says that the node has no connection to the leader, or that the new replica on
-    it is not running.
-    """
+    """Returns, by shard, the live nodes to which its leader cannot copy a replica, with reasons for operators."""
     name = metadata.short_name
     by_leader = {
         leader: {node: f"a connection between node {name(node)} and the shard's leader {name(leader)}" for node in cut}
@@ -97,10 +87,8 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
 
 
 def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, NodeView]:
-    """Returns what the balancer's planner needs to know about each node: its labels, health and disk space.
-
-    A node that is being replaced does not count as leaving if its replacement is dead or takes no replicas, so that the
-    balancer rebuilds its replicas elsewhere.
+    """Returns the planner's view of each node. A node whose successor is dead or takes no replicas does not count as
+    leaving, so that the balancer rebuilds its replicas elsewhere.
     """
     views = {}
     for node, listed in metadata.nodes.items():
@@ -125,12 +113,7 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
 
 
 def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) -> list[ShardView]:
-    """Returns what the balancer's planner needs to know about each shard, in the order of their ids: its voters, size
-    and load.
-
-    The recorded jobs show which shards are being changed already, and which an operator has placed recently, so that
-    they are left alone. A shard that a split is filling or has closed is left out.
-    """
+    """Returns the planner's view of each shard in the order of ids, without filling children and closed parents."""
     settings, busy = metadata.settings, busy_shards(metadata)
     pinned: set[ShardId] = set()
     moving: dict[ShardId, MoveReplica] = {}
@@ -180,12 +163,7 @@ def apply_decisions(
     seen: ClusterMetadata,
     now_ms: int,
 ) -> ClusterMetadata:
-    """Returns the metadata with the planner's decisions applied: moves are submitted as jobs or cancelled, and
-    preferred leaders are set.
-
-    `seen` is the version on which the decisions were based. All are dropped if nodes or settings have changed or a job
-    was submitted since, and one is dropped if its shard has changed.
-    """
+    """Returns the metadata with the planner's decisions applied. `seen` is the version on which they were based."""
     if (metadata.next_change, metadata.settings, metadata.nodes) != (seen.next_change, seen.settings, seen.nodes):
         return metadata
     for step in steps:

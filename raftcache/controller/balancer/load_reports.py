@@ -29,9 +29,7 @@ USAGE_EVERY_TICKS = 300
 
 
 class ShardLoad(NamedTuple):
-    """A leader's report to the balancer on its shard: the size of the state, the request count, and which voters are
-    live.
-    """
+    """A leader's report to the balancer on its shard."""
 
     shard: ShardId
     term: int
@@ -44,9 +42,7 @@ class ShardLoad(NamedTuple):
 
 @dataclass(slots=True, frozen=True)
 class LoadReport:
-    """One node's report to the balancer on its event-loop lag, disk space, connections, and the shards that it
-    leads.
-    """
+    """One node's report to the balancer."""
 
     at_ms: int
     """The time of the report, by the node's monotonic clock."""
@@ -79,9 +75,7 @@ LOAD_REPORT = Rpc(60, None, LoadReport, timeout_ms=2000)
 
 
 class LoadReporter:
-    """Measures this node's event-loop lag and its stopped replicas, and builds the load reports that the balancer asks
-    for.
-    """
+    """Measures this node's event-loop lag and stopped replicas, and builds its load reports."""
 
     def __init__(
         self,
@@ -110,10 +104,8 @@ class LoadReporter:
         self._requests: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
-        """Updates the measurements for this node's load report: how long the process was stalled (this timer tick is
-        late although no CPU was used), and how long each failed replica has not been running.
-
-        CPU time is left out, because a leader that keeps this event loop busy would do so on any other node too.
+        """Updates the measurements. CPU time does not count as lag, because a leader that keeps this event loop busy
+        would do so on any other node too.
         """
         env = self._env
         idle_ns = env.clock.monotonic_ns() - env.cpu_ns()
@@ -143,7 +135,6 @@ class LoadReporter:
         self._measured_ns, self._cpu_ns, self._requests = now_ns, cpu_ns, requests
 
     def report(self) -> LoadReport:
-        """Returns this node's current load report for the balancer."""
         env, registry, network = self._env, self._registry, self._env.network
         others = [node for node in registry.metadata.nodes if node != registry.node]
         return LoadReport(

@@ -49,9 +49,7 @@ MOVES_MAX: Final = 4
 wait. `jobs.moves-max` raises this number to half its value.
 """
 LEADER_CHANGES_MAX: Final = 8
-"""The maximum number of leader changes in one plan. Each leader transfer delays its shard's writes by two round
-trips.
-"""
+"""The most leader changes in one plan. Each transfer delays its shard's writes by two round trips."""
 SPARE_BYTES: Final = 256 * MIB
 """The disk space that a move must leave free on its target, unless it heals. It keeps the replica from having to move
 again soon.
@@ -65,9 +63,7 @@ SMALL_LOAD: Final = 500
 SIZE_NOISE: Final = 0.1
 """The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
 LOAD_NOISE: Final = 0.2
-"""The fraction by which a node's request rate varies by chance. A difference between nodes below that causes no leader
-change.
-"""
+"""The fraction by which a node's request rate varies by chance. A smaller difference causes no leader change."""
 
 Decisions = Iterator[Decision | None]
 """The planner's output. None marks a pause after about one pass over the nodes, at which the caller may let the event
@@ -76,12 +72,7 @@ loop run.
 
 
 def plan(cluster: ClusterView) -> Decisions:
-    """Yields the next replica moves, leader changes and cancels of moves that replace lost replicas and even out the
-    load of the cluster, most urgent first.
-
-    It also yields a `CannotAct` for what it should do and cannot, and None wherever the caller may pause to let the
-    event loop run.
-    """
+    """Yields the decisions of one round, most urgent first."""
     planner, settings = _Planner(cluster), cluster.settings
     yield from planner.cancel_failed_moves()
     if outage := _wide_outage(cluster):
@@ -100,18 +91,13 @@ def plan(cluster: ClusterView) -> Decisions:
 
 
 def dead_node_reason(name: str) -> str:
-    """Returns the reason text that is recorded for moves off the dead node `name`. `raftcache status` recognizes those
-    moves by this text.
-    """
+    """Returns the reason recorded for moves off a dead node, by which `raftcache status` recognizes them."""
     return f"node {name} is dead"
 
 
 def _wide_outage(cluster: ClusterView) -> str:
-    """Returns a message for operators if so many nodes are unreachable that the balancer must move nothing, because the
-    network is the likelier cause; otherwise "".
-
-    The threshold is the setting `heal.limit`, a percentage of the nodes. The loss of a single host never exceeds it,
-    and unreachable nodes without replicas are not counted.
+    """Returns a message if more nodes are unreachable than `heal.limit` allows, or else "". The loss of a single host
+    never exceeds the limit, and unreachable nodes without replicas are not counted.
     """
     holders = {node for shard in cluster.shards for node in shard.voters}
     counted = [view for node, view in cluster.nodes.items() if view.responsive or node in holders]
@@ -126,9 +112,7 @@ def _wide_outage(cluster: ClusterView) -> str:
 
 
 class _Planner:
-    """Decides the replica moves and leader changes of one balancing round. It tracks the replicas, leaders and disk
-    space of each node as they will be after the decisions so far.
-    """
+    """Makes one plan. It tracks each node's load and disk space as they will be after the decisions so far."""
 
     def __init__(self, cluster: ClusterView) -> None:
         self.moves = 0
@@ -144,9 +128,7 @@ class _Planner:
         frees none until its files are deleted.
         """
         self._excess_bytes = {node: -spare for node, spare in self._spare_bytes.items()}
-        """The bytes that must still move off each node to restore its reserve of disk space. It is not positive if the
-        node has enough.
-        """
+        """The bytes that must still move off each node to restore its reserve, if positive."""
         self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
         receivers = [node for node in self._responsive if cluster.nodes[node].accepts_replicas]
         self._receiver_hosts = {self._localities[node].host or node for node in receivers}
@@ -157,9 +139,7 @@ class _Planner:
         self._eligible_nodes = {
             node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
         }
-        """The nodes that may get replicas and leaders for the sake of balance: steady, not drained or full, and without a recent
-        failure of a replica.
-        """
+        """The nodes that may get replicas and leaders for the sake of balance."""
         self._busy_shards = {shard.shard for shard in cluster.shards if shard.busy}
         """The shards that get no further decision in this plan, because they have one already or are changing."""
         self._by_id = {shard.shard: shard for shard in cluster.shards}
@@ -181,9 +161,7 @@ class _Planner:
     # --- Failures -----------------------------------------------------------------------------------------------------
 
     def cancel_failed_moves(self) -> Decisions:
-        """Yields a cancel for each of the balancer's moves whose target is down, takes no replicas, or cannot be
-        reached by the shard's leader.
-        """
+        """Yields a cancel for each of the balancer's moves whose target cannot take the replica."""
         for shard in self._shards:
             # A rebuild on the same node cannot be undone, because the old replica is gone. `job_steps` handles its
             # failure.
@@ -198,9 +176,7 @@ class _Planner:
                     )
 
     def heal(self) -> Decisions:
-        """Yields moves that rebuild stopped replicas and the replicas of dead nodes, and a `CannotAct` for each node
-        where that is impossible.
-        """
+        """Yields moves that rebuild lost replicas, and a notice for each node where that is impossible."""
         dead = {node for node, view in self._nodes.items() if view.health is NodeHealth.DEAD}
         degraded = [
             shard for shard in self._shards if not shard.busy and (shard.stopped or not dead.isdisjoint(shard.voters))
@@ -262,9 +238,7 @@ class _Planner:
     # --- Balance ------------------------------------------------------------------------------------------------------
 
     def spread_over_domains(self) -> Decisions:
-        """Yields moves that take replicas out of a host, zone or rack that they share with another replica of their
-        shard.
-        """
+        """Yields moves that separate replicas of a shard that share a host, zone or rack."""
         staying = [
             node for node, view in self._nodes.items() if view.health is not NodeHealth.DEAD and not view.leaving
         ]
@@ -320,9 +294,7 @@ class _Planner:
             yield None
 
     def balance_leaders(self) -> Decisions:
-        """Yields changes of preferred leaders, from the nodes that lead the most and busiest shards to those that lead
-        the fewest.
-        """
+        """Yields changes of preferred leaders, from the nodes with the highest scores to those with the lowest."""
         scores = self._leaders
         sources = scores.ascending(self._eligible_nodes)
         while sources and self._leads < LEADER_CHANGES_MAX:
@@ -347,23 +319,17 @@ class _Planner:
     # --- Choices ------------------------------------------------------------------------------------------------------
 
     def _is_healthy_and_idle(self, shard: ShardView) -> bool:
-        """Returns whether all voters of the shard respond, and the shard has neither a change in progress nor a
-        decision in this plan.
-        """
+        """Returns whether all voters of the shard are live, and no change of it is running or planned."""
         whole = len(shard.live_voters) == len(shard.voters) and self._responsive.issuperset(shard.voters)
         return whole and shard.shard not in self._busy_shards
 
     def _may_move(self, number: ShardId) -> bool:
-        """Returns whether a replica of the shard `number` may be moved merely to even out the load. The shard must be
-        healthy and not recently placed by an operator, and the limit on concurrent moves must not be reached.
-        """
+        """Returns whether a replica of the shard may move for another reason than healing."""
         shard = self._by_id[number]
         return self.moves < self._moves_max and not shard.pinned and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
-        """Returns whether the shard's voters are on different hosts, and spread as evenly as possible over that many
-        zones and racks.
-        """
+        """Returns whether the voters are on different hosts, and evenly spread over that many zones and racks."""
         localities = [self._localities[node] for node in shard.voters]
         hosts = [locality.host for locality in localities if locality.host]
         return (
@@ -373,24 +339,19 @@ class _Planner:
         )
 
     def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
-        """Returns whether the shard's replica on `source` would share fewer failure domains with the other voters if it
-        had a host to itself in one of `domains` (zones and racks). `known` is the number of levels to compare, in the
-        order host, zone, rack.
+        """Returns whether the replica on `source` would be safer on a host of its own in one of `domains`, judged by
+        the first `known` fields of `DomainOverlap`.
         """
         others = [self._localities[node] for node in shard.voters if node != source]
         here = domain_overlap(self._localities[source], others)[:known]
         return any(domain_overlap(domain, others)[:known] < here for domain in domains)
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
-        """Rates the node `at` as a place for the shard's replica that is now on `source`: returns with how many of the
-        other voters it would share a host, a zone and a rack there. Fewer is safer.
-        """
+        """Returns the overlap with the other voters that the replica on `source` would have on the node `at`."""
         return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
-        """Returns whether `node` can get a replica of the shard: it has none, the leader reaches it, and `spare_bytes`
-        would remain free.
-        """
+        """Returns whether `node` can get a replica of the shard, and keep `spare_bytes` free."""
         return (
             node not in shard.voters
             and node not in shard.blocked
@@ -400,10 +361,8 @@ class _Planner:
     def _choose_target(
         self, shard: ShardView, source: NodeId, among: set[NodeId], *, spare_bytes: int = SPARE_BYTES
     ) -> NodeId | None:
-        """Returns the best node of `among` to which to move the shard's replica from `source`, or None if it fits on
-        none with `spare_bytes` left free.
-
-        Separate failure domains count most, then whether the node has been healthy for a while, then the lowest load.
+        """Returns the best node of `among` for the replica on `source`, or None if none would keep `spare_bytes` free.
+        Failure domains count most, then steady health, then the lowest score.
         """
         beside = [node for node in shard.voters if node != source]
         # While no disk or no host is left, this search fails for every shard in every round. It must fail fast.
@@ -416,11 +375,8 @@ class _Planner:
         return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
     def _healing_target(self, shard: ShardView, lost: NodeId, accepting: set[NodeId]) -> NodeId | None:
-        """Chooses the node among `accepting` that should get the shard's replica from the node `lost`, or returns None if
-        none can.
-
-        It prefers another healthy node, then `lost` itself if only its replica has stopped, then a node on which a
-        replica failed recently.
+        """Returns the node on which to rebuild the replica on `lost`, or None. It prefers another healthy node, then
+        `lost` itself, then a suspect node.
         """
         trusted = {node for node in accepting if not self._nodes[node].suspect}
         target = self._choose_target(shard, lost, trusted, spare_bytes=0)
@@ -429,10 +385,8 @@ class _Planner:
         return target if target is not None else self._choose_target(shard, lost, accepting - trusted, spare_bytes=0)
 
     def _lighter_node(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
-        """Returns the least loaded node of `ascending` to which moving the shard's replica from `source` improves the
-        balance, or None.
-
-        The node must not share more failure domains with the other voters than `source` does.
+        """Returns the first node of `ascending` to which moving the replica on `source` improves the balance without
+        sharing more failure domains, or None.
         """
         here = self._overlap(shard, source, source)
         # Nodes of a small zone always carry more, so this search fails for them in every round. It must fail fast.
@@ -448,18 +402,14 @@ class _Planner:
         return None
 
     def _next_leader(self, shard: ShardView) -> NodeId | None:
-        """Returns the best node to take over the shard's leadership: among its other live voters that may lead, the one
-        that leads the fewest and least busy shards. Returns None if there is none.
-        """
+        """Returns the node of the eligible, live follower with the lowest leader score, or None."""
         able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
         return self._leaders.ascending(able)[0] if able else None
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
     def _move(self, shard: ShardView, source: NodeId, target: NodeId, reason: str) -> MoveReplica:
-        """Returns the decision to move the shard's replica from `source` to `target`. It also updates the nodes'
-        planned load and disk space, so that later decisions take the move into account.
-        """
+        """Counts a move in the nodes' planned load and disk space, and returns it as a decision."""
         self.moves += 1
         self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
@@ -470,9 +420,7 @@ class _Planner:
         return MoveReplica(shard.shard, source, target, reason)
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
-        """Returns the decision that the voter on `target` should lead the shard. It also updates the nodes' planned
-        leader load, so that later decisions take the change into account.
-        """
+        """Counts a leader change in the nodes' planned load, and returns it as a decision."""
         self._leads += 1
         self._busy_shards.add(shard.shard)
         if shard.shard != CATALOG_SHARD:
@@ -485,33 +433,26 @@ class _Planner:
         return [other for other, locality in self._localities.items() if locality.host == host] if host else [node]
 
     def _name(self, node: NodeId) -> str:
-        """Returns the node's name, for messages to operators."""
         return self._nodes[node].name
 
     def _describe_replicas(self, node: NodeId) -> str:
-        """Returns a phrase such as `node n1 has 12 replicas with 300 MiB`, to tell operators why a replica is moved."""
         count, state_bytes = self._replicas.totals(node)
         return f"node {self._name(node)} has {count} replicas with {state_bytes // MIB} MiB"
 
     def _describe_leaderships(self, node: NodeId) -> str:
-        """Returns a phrase such as `node n1 leads 4 shards with 900 requests/s`, to tell operators why a leader is
-        changed.
-        """
         count, load = self._leaders.totals(node)
         return f"node {self._name(node)} leads {count} shards with {load} requests/s"
 
 
 def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:
-    """Returns the sort key that decides whose lost replicas are rebuilt first. The shard that stores the cluster
-    metadata comes first, because no replica can move without it, then the shards closest to losing their majority.
+    """Returns the sort key for healing: first the catalog, without which no replica can move, then the shards closest
+    to losing their majority.
     """
     return shard.shard != CATALOG_SHARD, 2 * len(shard.live_voters) - len(shard.voters), shard.shard
 
 
 def _is_evenly_spread(used: list[tuple[str, str]], domains: int) -> bool:
-    """Returns whether replicas are spread as evenly as possible over `domains` failure domains. `used` has the domain
-    of each replica.
-    """
+    """Returns whether the replicas' failure domains, `used`, are as even as possible with that many `domains`."""
     if domains == 1 or len(set(used)) == len(used):
         return True
     counts = Counter(used).values()

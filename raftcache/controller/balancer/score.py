@@ -26,9 +26,7 @@ class LoadScore:
     """
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
-        """Creates the load scores by which the balancer compares nodes, with no shard on any node yet.
-
-        `measures` has each shard's size or request rate. `small` is the smallest amount of it that weighs as much as
+        """`measures` has each shard's size or request rate. `small` is the smallest amount of it that weighs as much as
         one more shard. `noise` is the fraction by which a node's total varies by chance.
         """
         self._measures = measures
@@ -43,9 +41,7 @@ class LoadScore:
         self._sums[node] += self._measures[shard]
 
     def move(self, shard: ShardId, source: NodeId, target: NodeId) -> None:
-        """Counts the shard towards the load score of the node `target` instead of `source`, after a move has been
-        planned.
-        """
+        """Counts the shard towards the score of `target` instead of `source`."""
         self._shards[source].remove(shard)
         self._sums[source] -= self._measures[shard]
         self.add(shard, target)
@@ -67,8 +63,6 @@ class LoadScore:
         return [node for _, node in sorted([(self.score(node), node) for node in nodes])]
 
     def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
-        """Returns whether moving the shard from `source` to `target` evens out their scores by more than random
-        variation could undo.
-        """
+        """Returns whether the move evens out the two nodes' scores by more than noise could undo."""
         weight = 1 + self._measures[shard] / self._unit
         return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit

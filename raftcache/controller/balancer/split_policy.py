@@ -79,9 +79,7 @@ class SplitObservations:
     """Whether the balancer was free to use all nodes in its last round, and had nothing to do."""
 
     def record_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> None:
-        """Updates for how long all nodes have been healthy, and for how long each shard has been overloaded.
-        `passed_ms` is the time since the previous balancing round.
-        """
+        """Updates `calm_ms` and `hot_ms`. `passed_ms` is the time since the previous round."""
         self.calm_ms = 0 if _node_trouble(metadata, cluster) else self.calm_ms + passed_ms
         self.hot_ms = {shard: self.hot_ms.get(shard, 0) + passed_ms for shard in _hot_shards(cluster)}
 
@@ -168,9 +166,7 @@ def _data_shards(cluster: ClusterView) -> list[ShardView]:
 
 
 def _hot_shards(cluster: ClusterView) -> list[ShardId]:
-    """Returns the overloaded shards. Such a shard gets at least `HOT_SHARE` times the requests of an average node. In
-    addition, its leader's CPU is busy, and another node uses at most half as much CPU time.
-    """
+    """Returns the hot shards whose leaders are busy, while another node uses at most half as much CPU time."""
     shards = _data_shards(cluster)
     able = [node.cpu_percent for node in cluster.nodes.values() if node.responsive and node.accepts_replicas]
     if not able:
@@ -185,9 +181,7 @@ def _hot_shards(cluster: ClusterView) -> list[ShardId]:
 
 
 def _receivers(cluster: ClusterView) -> list[NodeId]:
-    """Returns the nodes that may get the new shards of any split: they are active, no replica has failed on them
-    lately, and they have disk space for the largest shard.
-    """
+    """Returns the nodes that may get the children of any shard, even of the largest."""
     needed = STATE_COPIES * max([shard.state_bytes for shard in cluster.shards], default=0) + SPARE_BYTES
     return [
         node
@@ -197,12 +191,8 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
 
 
 def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the nodes that justify a split because they lead no shard. Only `receivers` count, which are the nodes
-    that can take a new shard.
-
-    The list is empty if the balancing of replicas or leaders is off, or if there are already `SHARDS_PER_NODE_MAX`
-    shards per receiver. If there are enough shards for all receivers, the balancer first tries to move one, and the
-    list is empty until it has finished.
+    """Returns the `receivers` that justify a split because they lead no shard. If there are enough shards for all
+    receivers, the balancer gets to try moving one first.
     """
     shards, settings = _data_shards(cluster), cluster.settings
     if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
@@ -229,9 +219,7 @@ def _candidates(
 
 
 def _weight(shard: ShardView) -> tuple[int, int, int]:
-    """Returns the sort key for choosing the shard to split when a node leads none: the shard's load, its size, and its
-    number of slots. A load below `SMALL_LOAD` or a size below `SMALL_BYTES` counts as 0.
-    """
+    """Returns the sort key by which a shard is chosen to be split for an idle node."""
     load = shard.load if shard.load >= SMALL_LOAD else 0
     return load, shard.state_bytes if shard.state_bytes >= SMALL_BYTES else 0, shard.slots
 
@@ -245,11 +233,8 @@ def _divisible(
     seen: SplitObservations,
     plan: SplitPlan,
 ) -> list[tuple[ShardView, SplitTrigger, Slot | None]]:
-    """Returns up to `LOOKAHEAD` of the `candidates`, each with the slot at which to split it. The slot is None if the
-    shard's split points are not known yet. Shards that are known not to divide evenly enough are left out.
-
-    It adds the shards whose split points later rounds need to `plan.to_measure`. It adds a notice to `plan` for each
-    oversized or overloaded shard that a single slot dominates.
+    """Returns up to `LOOKAHEAD` of the `candidates`, each with the slot at which to split it, or None if that is not
+    known yet. It fills `plan.to_measure`. A shard that one slot dominates is left out, and may get a notice.
     """
     divisible: list[tuple[ShardView, SplitTrigger, Slot | None]] = []
     for shard, trigger in candidates:
@@ -270,11 +255,7 @@ def _divisible(
 
 
 def _point_for(shard: ShardView, trigger: SplitTrigger, points: SplitPoints) -> SplitPoint | None:
-    """Returns where to split the shard, or None if it has too few records, requests or slots to choose a point.
-
-    A split for size halves the bytes, and a split for load halves the requests. A split for an idle node halves the
-    requests if there are enough, otherwise the bytes if there are enough, and otherwise the slots.
-    """
+    """Returns where to split the shard, or None if it has too few records, requests or slots to choose a point."""
     if trigger is SplitTrigger.SIZE:
         return points.by_size if points.records else None
     if trigger is SplitTrigger.LOAD or (shard.load >= SMALL_LOAD and points.by_load is not None):
