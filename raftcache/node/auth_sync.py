@@ -30,9 +30,7 @@ CONFIRM_EVERY_NS: Final = NS_PER_SECOND
 within this time, well inside the promised 2 s.
 """
 RETRY_EVERY_NS: Final = 200 * NS_PER_MS
-"""How often a node tries to read the catalog while it refuses clients because its copy of the users and roles is
-missing or may be out of date.
-"""
+"""How often a node tries to read the catalog while it refuses or holds requests."""
 UNCONFIRMED_AFTER_NS: Final = 5 * NS_PER_SECOND
 """After how long without a successful read of the catalog a node reports its users as unconfirmed. An election takes less."""
 PAUSE_NS: Final = NS_PER_SECOND
@@ -61,12 +59,9 @@ class AuthSync:
         was_closed: bool = False,
         plain_peer_port: bool = False,
     ) -> None:
-        """Passes the users and roles in the cluster metadata of `node` to `authorizer`, now and after every change.
-        `grace_ms` is how long they stay in use without the catalog's confirmation.
-
-        `was_closed` says that the data directory has started over as a new node, and that access control may have been
-        on before. The node then refuses clients until it is in a cluster again. `plain_peer_port` says, for
-        `raftcache auth status`, that its peer port listens beyond loopback without TLS.
+        """`was_closed` says that the data directory has started over as a new node, and that access control may have
+        been on before. The node then refuses clients until it is in a cluster again. `plain_peer_port` is only
+        reported, in `NodeAuthState`.
         """
         self._was_closed = was_closed
         self._plain_peer_port = plain_peer_port
@@ -74,9 +69,7 @@ class AuthSync:
         self._authorizer = authorizer
         self._grace_ns = grace_ms * NS_PER_MS
         self._confirmed_ns: int | None = None
-        """The monotonic time at which this node's copy of the users and roles was last known to be current, or None if
-        it has not been since the node started.
-        """
+        """The monotonic time at which the table was last known to be current, or None if not since the start."""
         self._started_ns = node.clock.monotonic_ns()
         self._next_read_ns = 0
         self._read_ns = 0
@@ -88,10 +81,7 @@ class AuthSync:
         self._update()
 
     def tick(self) -> None:
-        """Reads the catalog, if that is due, to confirm this node's copy of the users and roles. It makes the
-        authorizer refuse clients once the copy has gone unconfirmed for the grace period, and calls `Authorizer.tick`.
-        Call it about ten times a second.
-        """
+        """Reads the catalog if that is due, and updates and ticks the authorizer. Call it about ten times a second."""
         engine, now_ns = self._node.engine, self._node.clock.monotonic_ns()
         holds = (
             self._authorizer.check_hold() and now_ns - self._read_ns > PAUSE_NS and self._held_ticks < HOLD_TICKS_MAX
@@ -138,9 +128,7 @@ class AuthSync:
                 engine.replicated_metadata.apply_changes(changes)
 
     def unconfirmed_ns(self) -> int:
-        """Returns for how many nanoseconds this node has not known its users and roles to be current. It is about 0
-        while access control is off.
-        """
+        """Returns for how long the table has gone unconfirmed. That is about 0 while access control is off."""
         if self._node.engine is None:
             return 0
         return self._node.clock.monotonic_ns() - (
@@ -148,9 +136,7 @@ class AuthSync:
         )
 
     def problems(self) -> dict[str, str]:
-        """Returns a problem for `raftcache status`, as a dict from its message to its code, if the catalog has not
-        recently confirmed this node's users and roles. Otherwise the dict is empty.
-        """
+        """Returns `{message: code}` for `raftcache status` if the table is unconfirmed, or else an empty dict."""
         if self._node.engine is None or not self._authorizer.enabled:
             return {}
         if self._authorizer.state is not TableState.CURRENT:
@@ -166,9 +152,8 @@ class AuthSync:
         return {message: "auth_table_unconfirmed"}
 
     def _on_metadata(self) -> None:
-        """Puts the users, roles and tokens of newer cluster metadata into effect, and has open streams checked against
-        them without waiting for a tick. A restore relies on that: it writes keys as soon as all nodes have the backup's
-        users.
+        """Puts a new table into effect, and has open streams checked without waiting for a tick. A restore relies on
+        that: it writes keys as soon as all nodes have the backup's users.
         """
         generation = self._authorizer.generation
         self._update()
@@ -188,18 +173,14 @@ class AuthSync:
         )
 
     def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Notes that this node's users and roles were up to date at `started_ns`, if `outcome` shows that the
-        linearizable read of the catalog that began then has succeeded.
-        """
+        """Notes that the table was current at `started_ns`, if the read that began then has succeeded."""
         if not isinstance(outcome, RaftCacheError):
             self._read_ns = max(started_ns, self._read_ns)
             self._confirmed_ns = max(started_ns, self._confirmed_ns or started_ns)
             self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the users, roles and tokens from this node's cluster metadata, and tells it whether that
-        copy is current, unconfirmed for too long, or lost.
-        """
+        """Gives the authorizer the table from this node's metadata, and its `TableState`."""
         node, authorizer = self._node, self._authorizer
         now_ns = node.clock.monotonic_ns()
         if node.engine is None or node.engine.metadata_cache.in_doubt:

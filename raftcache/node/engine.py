@@ -92,9 +92,7 @@ from raftcache.storage.wal.wal import Wal
 from raftcache.time_budget import WorkBudget
 
 HOUSEKEEPING_TICKS = 10
-"""Ticks between two rounds of housekeeping (about a second): checking the disk, deleting log segments, and dialing
-peers.
-"""
+"""The ticks (about a second) between two rounds of checking the disk, deleting log segments and dialing peers."""
 ROUNDS_PER_TURN_MAX = 4
 """How often one turn of the engine drains the ready queue. Four rounds let a group with one voter propose, persist,
 commit and apply; further work waits until the event loop has done I/O.
@@ -106,10 +104,7 @@ each of a thousand replicas may have megabytes to replay.
 
 
 class Engine:
-    """Runs all Raft replicas of one node, and the components that serve and maintain them. It is synchronous: the event
-    loop or the simulator drives it by `submit`, `on_messages`, `tick` and `turn`. It is built once the node belongs to
-    a cluster.
-    """
+    """Builds and drives the components that serve and maintain a node's replicas. Only a cluster member has one."""
 
     def __init__(
         self,
@@ -121,11 +116,10 @@ class Engine:
         save_metadata: Callable[[ClusterMetadata], bool],
         files: SmallFiles,
     ) -> None:
-        """Builds the components that run all Raft replicas of this node on the shared write-ahead log `wal`. No replica
-        is opened before `start`.
+        """No replica is opened before `start`.
 
         `entry` is this node as the cluster metadata should list it. `save_metadata` writes the node's copy of the
-        metadata to disk, and returns whether that succeeded. `files` stores small files that must survive a restart.
+        metadata to disk, and returns whether that succeeded.
         """
         self.settings = env.settings
         self.network, self.wal = env.network, wal
@@ -155,9 +149,7 @@ class Engine:
         )
         self._build_background_work(save_metadata, files)
         self.misaddressed_messages = 0
-        """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
-        not on the node that they came from.
-        """
+        """The number of Raft messages that were dropped for an unknown recipient or a wrong sender."""
         self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
         self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
         self._unapplied_bytes = 0
@@ -165,9 +157,7 @@ class Engine:
         self._closed = False
 
     def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
-        """Builds the components that maintain the replicas, such as checkpoints, repairs, splits and the controller.
-        The arguments are those of the constructor.
-        """
+        """Builds the components that maintain the replicas, such as checkpoints, repairs and splits."""
         env = self._env
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
@@ -240,9 +230,7 @@ class Engine:
         self.quiescer = Quiescer(env, self.registry, lambda shard: shard in self.reconciler.disagreements)
 
     def _serve_rpcs(self) -> None:
-        """Registers the handlers for the RPCs that other nodes send to this node's replicas, such as forwarded
-        requests. Until then, other nodes get `Unavailable` for them.
-        """
+        """Registers the handlers of the engine's RPCs. Until then, other nodes get `Unavailable` for them."""
         serve, serve_deferred = self._env.rpc.serve, self._env.rpc.serve_deferred
         serve_deferred(rpcs.FORWARD, self.router.on_forwarded)
         serve(rpcs.FIND_LEADER, self.registry.known_leader)
@@ -291,9 +279,7 @@ class Engine:
         self._start_timers()
 
     def close(self) -> None:
-        """Fails all waiting requests, takes a last checkpoint of each replica, and closes the log.
-        Later calls to the engine do nothing.
-        """
+        """Fails all waiting requests, takes a last checkpoint of each replica, and closes the log."""
         self._closed = True
         # A sync may be in flight in its thread, and nothing may touch the log beside it.
         self._env.scheduler.wait()
@@ -326,9 +312,7 @@ class Engine:
 
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level: the version of the formats and features that every node supports. Check it
-        before anything that older releases do not know is proposed, sent or stored.
-        """
+        """The cluster's feature level. Check it before proposing, sending or storing what older releases lack."""
         return self.registry.metadata.feature_level
 
     def local(self, shard: ShardId) -> Replica | None:
@@ -342,11 +326,7 @@ class Engine:
     # --- Turns --------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Does one event-loop iteration's work for all replicas that have some: proposes writes, sends Raft messages,
-        writes and syncs the log, applies committed entries, serves reads, and delivers replies.
-
-        If work remains, it schedules itself again.
-        """
+        """Runs one turn, and schedules another if work remains."""
         ready_queue = self.ready_queue
         ready_queue.on_turn_started()
         if self._closed:
@@ -385,9 +365,7 @@ class Engine:
             ready_queue.schedule_turn()
 
     def _count_unapplied_bytes(self, touched: dict[ReplicaId, Replica]) -> None:
-        """Sets `_unapplied_bytes` to the size of the committed log entries that are in memory and not applied yet. It
-        counts the replicas that are about to be stepped (`touched`), and those that are queued for the next turn.
-        """
+        """Sums `_unapplied_bytes` over the `touched` replicas and those that are queued for the next turn."""
         self._unapplied_bytes = 0
         for replica in touched.values():
             self._unapplied_bytes += replica.unapplied_bytes
@@ -396,11 +374,7 @@ class Engine:
                 self._unapplied_bytes += replica.unapplied_bytes
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
-        """Lets one replica propose its queued writes and start its reads. Then it takes the output of its Raft core (a
-        `Ready`, as in etcd), sends the messages in it, and passes its entries to the log writer.
-
-        Returns that `Ready`, or None if there was no output.
-        """
+        """Takes steps 1 and 2 of a turn for one replica. Returns its `Ready`, if any, which the log writer also gets."""
         ready: Ready | None = None
         if not self.registry.is_running(replica):
             return None
@@ -448,11 +422,8 @@ class Engine:
         return ready
 
     def _apply_and_read(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
-        """Applies one replica's committed entries, including the new ones in its Raft output `ready`, and serves its
-        waiting reads, up to `read_bytes_max` bytes.
-
-        All replicas share limits on how much is applied and read in one event-loop iteration. Returns False if this
-        replica had such work, and the limit was used up before it could begin.
+        """Applies one replica's committed entries, and serves up to `read_bytes_max` of its reads. Returns False if it
+        had such work, and the turn's budget was used up before it could begin.
         """
         if not self.registry.is_running(replica):
             return True
@@ -486,11 +457,8 @@ class Engine:
         return served
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
-        """Applies a replica's committed entries to its state machine, until this event-loop iteration's limit on
-        applying is used up.
+        """Applies committed entries within the turn's budget, and notifies the components that depend on the state.
 
-        Then it notifies what depends on the state: the metrics, the flushing to disk, clients that wait for a lock, a split, and
-        this node's copy of the cluster metadata.
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
@@ -506,9 +474,7 @@ class Engine:
             self.replicated_metadata.on_applied(replica)
 
     def _send(self, replica: Replica, message: Message) -> None:
-        """Sends one Raft message of `replica` to its recipient's node, or starts a snapshot transfer if the message
-        asks for one.
-        """
+        """Sends a Raft message, or starts the snapshot transfer that it asks for."""
         if type(message) is InstallSnapshot:
             self.snapshots.send(replica, message)
             return
@@ -526,9 +492,7 @@ class Engine:
             self.network.send(node, replica.shard, message)
 
     def _on_persisted(self, group: list[ReplicaReady]) -> None:
-        """Tells the Raft core of each replica in `group` that its new log entries, term and vote are durable, and sends
-        the votes and acknowledgements that waited for that.
-        """
+        """Tells each Raft core that its `Ready` is durable, and sends the messages that waited for that."""
         if self._closed:
             return
         for replica, ready in group:
@@ -548,9 +512,7 @@ class Engine:
     # --- Messages from other nodes ------------------------------------------------------------------------------------
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
-        """Passes Raft messages from `from_node` to the replicas that they address. A message with an unknown recipient
-        or a wrong sender is counted and dropped.
-        """
+        """Passes Raft messages to their replicas. A misaddressed one is counted and dropped."""
         if self._closed:
             return
         now_ns = self._clock.monotonic_ns()
@@ -598,9 +560,7 @@ class Engine:
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Advances time by one Raft tick: fails the requests whose deadline has passed, ticks every replica that is not
-        quiesced (paused because its shard is idle), and runs the node's periodic work.
-        """
+        """Advances time by one tick, and runs the periodic work that is due."""
         if self._closed:
             return
         self._env.timers.tick()
@@ -650,9 +610,7 @@ class Engine:
         every(1, lambda: self.metadata_cache.maybe_confirm(self.replicated_metadata))
 
     def _tick_replicas(self) -> None:
-        """Fails the requests whose deadline has passed, and advances the Raft timers of every replica that is not
-        quiesced (paused because its shard is idle).
-        """
+        """Fails the requests whose deadline has passed, and ticks every replica that is not quiesced."""
         now_ns = self._clock.monotonic_ns()
         log_hangs = self.log.latency.is_hanging()
         late = self.pending.expire(now_ns)

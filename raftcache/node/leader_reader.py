@@ -30,13 +30,10 @@ from raftcache.storage.state.engine import StateLost
 
 
 class LeaderReader:
-    """Reads keys from the state machine of a shard's leader on this node, during one term and as of one time. The reads
-    are not linearizable by themselves, and the state may advance between them.
-    """
+    """Reads a local leader's keys during one term and as of one time. The state may advance between the reads."""
 
     def __init__(self, engine: Engine, shard: ShardId, now_ns: int) -> None:
-        """Prepares to read from this node's replica of `shard`. The reads judge expiry as of the monotonic time
-        `now_ns`.
+        """The reads judge expiry as of the monotonic time `now_ns`.
 
         Raises: `Unavailable` unless the replica leads, and has agreed the time with its voters. It has then also
         applied all entries of earlier terms.
@@ -65,11 +62,8 @@ class LeaderReader:
         A change means that more of that entry was applied.
         """
         self._unchanged: KeyEntry | None = None
-        """The entry of the collection that `page` has last confirmed to be unchanged, so that it need not check again
-        for each page. It is reset to None when the state machine applies anything.
-        """
+        """The collection that `page` last found unchanged, to save a check per page. Any apply resets it to None."""
         self.random = engine.random
-        """The node's generator of random numbers."""
 
     def check_leader(self) -> None:
         """Raises `Unavailable` unless the replica still runs here, and leads in the same term with the same state."""
@@ -179,8 +173,7 @@ class LeaderReader:
         return result, machine.table.work_bytes - before
 
     def key_set_tag(self, namespace: int) -> bytes:
-        """Returns the key set tag of a pinned namespace, which changes whenever a key is created in it or removed from
-        it.
+        """Returns a tag that changes whenever a key is created in a pinned namespace or removed from it.
 
         Raises: `Unavailable` if the replica no longer leads; `NamespaceNotFound`.
         """

@@ -12,9 +12,7 @@ from raftcache.statemachine.model.slots import SlotRanges
 
 
 class NamespaceUpdater:
-    """Reads and changes the cluster's list of namespaces on behalf of clients. Its methods raise `Unavailable` outside
-    a cluster.
-    """
+    """Reads and changes the list of namespaces for clients. Its methods raise `Unavailable` outside a cluster."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -30,10 +28,8 @@ class NamespaceUpdater:
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]
     ) -> None:
-        """Applies `change` to the list of namespaces in the cluster metadata, then calls `done` with None or the error.
-
-        This node's copy of the list is refreshed too; the shards learn of the change later. No change is made while a
-        backup is being restored. Raises: `Unavailable` outside a cluster.
+        """Applies `change` to the list, then calls `done` with None or the error. This node's list is refreshed too;
+        the shards learn of the change later. No change is made while a backup is being restored.
         """
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
@@ -48,7 +44,5 @@ class NamespaceUpdater:
         )
 
     def await_adoption(self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted) -> None:
-        """Calls `done` when the shards of the namespaces `numbers` have the list of `epoch`, or with an error at the
-        deadline.
-        """
+        """Waits for the shards to have the list of `epoch`; see `NamespaceSync.await_adoption`."""
         self._node.require_engine().namespace_sync.await_adoption(epoch, numbers, deadline_ns, done)

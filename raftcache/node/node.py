@@ -54,9 +54,7 @@ REQUIRE_FEATURE_LEVEL: Final = Rpc(10, int, None, timeout_ms=1500)
 
 
 class NodeFiles(Protocol):
-    """The files in a node's data directory, as `Node` uses them: the cluster id, the saved cluster metadata and the
-    write-ahead log.
-    """
+    """The files in a node's data directory, as `Node` uses them."""
 
     @property
     def cluster(self) -> ClusterId | None:
@@ -65,25 +63,17 @@ class NodeFiles(Protocol):
 
     @property
     def boot_ids(self) -> BootHistory:
-        """The history of the random ids that this data directory got at each start of the node. Peers use it to detect
-        that a node runs on an old copy of its data.
-        """
+        """The boot ids that this data directory has had."""
 
     @property
     def files(self) -> SmallFiles:
-        """The store for small files in the data directory, in which the node's background tasks keep their state across
-        restarts.
-        """
+        """The small files in which background tasks keep their state across restarts."""
 
     def load_metadata(self) -> ClusterMetadata | None:
-        """Returns the saved copy of the cluster metadata, or None if there is none. Raises: `Corruption` if it is
-        damaged.
-        """
+        """Returns the saved cluster metadata, or None if there is none. Raises: `Corruption`."""
 
     def save_metadata(self, metadata: ClusterMetadata) -> bool:
-        """Saves a copy of the cluster metadata for the next start. Returns False if the disk is full; the caller may
-        try again later.
-        """
+        """Saves the metadata for the next start. Returns False if the disk is full; the caller may retry later."""
         ...
 
     def load_plan(self) -> ClusterMetadata | None:
@@ -97,26 +87,16 @@ class NodeFiles(Protocol):
         ...
 
     def require_level(self, level: int) -> None:
-        """Durably records in the data directory that it needs the feature level (version of formats and features)
-        `level`, so that an older release refuses to start on it.
-
-        Raises: `StorageFull`.
-        """
+        """Durably bars releases below this feature level from the data directory. Raises: `StorageFull`."""
         ...
 
     def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
-        """Opens the node's write-ahead log. With `fresh`, it first deletes whatever an interrupted `init` left
-        behind.
-        """
+        """Opens the write-ahead log. With `fresh`, it first deletes whatever an interrupted `init` left behind."""
         ...
 
 
 class Node:
-    """One server of a cluster. It handles becoming a member by `init` or `join`, and owns the `Engine` that runs its
-    replicas from then on.
-
-    There is one per process, and all its methods run on the event loop.
-    """
+    """Becomes a member of a cluster, and owns the `Engine` from then on. All its methods run on the event loop."""
 
     def __init__(
         self,
@@ -130,12 +110,10 @@ class Node:
         siblings: dict[str, str] | None = None,
         auth_required: bool = False,
     ) -> None:
-        """Creates a server node on the data directory `files`, and registers the RPCs by which others query it and make
-        it a member of a cluster. Its replicas do not run before `open`.
+        """Registers the node's RPCs. Its replicas do not run before `open`.
 
-        `entry` is this node as the cluster metadata should list it. `findings` returns the problems and notices of the
-        process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host, by name.
-        With `auth_required` the node enters no cluster whose access control is off.
+        `entry` is this node as the cluster metadata should list it. `siblings` are the peer addresses of the other
+        nodes on this host, by name. With `auth_required` the node enters no cluster whose access control is off.
         """
         self.node = entry.node
         self.cluster = files.cluster
@@ -145,16 +123,12 @@ class Node:
         self.engine: Engine | None = None
         """The engine that runs this node's replicas, or None while the node belongs to no cluster."""
         self.initializing_cluster: ClusterId | None = None
-        """The id of the cluster that this node is creating for a `raftcache init`, or None. Meanwhile it joins no other
-        cluster.
-        """
+        """The cluster that this node is creating for an `init`, or None. Meanwhile it joins no other one."""
         self._init_running = False
         self.address_changed = False
         """Whether this process started with another peer address than the cluster metadata lists for the node."""
         self.metadata_subscribers: list[Callable[[], None]] = []
-        """The functions that are called when this node's replicas have started, and whenever it gets newer cluster
-        metadata afterwards.
-        """
+        """The functions that are called when the engine has started, and at each newer version of the metadata."""
         self.entry = entry
         self.siblings = siblings or {}
         self.auth_required = auth_required
@@ -194,9 +168,7 @@ class Node:
             continue
 
     def _start(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """Builds and starts the `Engine`, which runs this node's replicas. It is a generator that yields after opening
-        each replica, so that the event loop can run in between.
-        """
+        """Builds and starts the engine. It yields after opening each replica, so that the event loop can run."""
         listed = metadata.nodes.get(self.node)
         self.address_changed = listed is not None and listed.peer_address != self.entry.peer_address
         self.network.enable_membership(
@@ -223,9 +195,7 @@ class Node:
             subscriber()
 
     def tick(self) -> None:
-        """Advances all replicas and the periodic work of this node by one Raft tick. An exception that no single
-        replica caused ends the process.
-        """
+        """Ticks the engine. An exception that no single replica caused ends the process."""
         if self.engine is None:
             return
         try:
@@ -238,9 +208,7 @@ class Node:
         return self.engine is not None and self.engine.registry.removed
 
     def not_member_reason(self) -> str:
-        """Returns a message that says why this node is not a member of a cluster and what to do, or "" if it is a
-        member.
-        """
+        """Returns why this node is not a member of a cluster and what to do, or "" if it is one."""
         if self.engine is None:
             return (
                 "this node does not belong to a cluster yet: run `raftcache init` on one of the first nodes, "
@@ -254,9 +222,7 @@ class Node:
         return ""
 
     def require_engine(self) -> Engine:
-        """Returns the engine that runs this node's replicas. Raises: `Unavailable` if the node belongs to no cluster,
-        or was removed from it.
-        """
+        """Returns the engine. Raises: `Unavailable` if the node belongs to no cluster, or was removed from it."""
         if self.engine is None:
             raise NotInCluster(self.not_member_reason())
         if self.engine.registry.removed:
@@ -264,9 +230,7 @@ class Node:
         return self.engine
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Routes client requests to their shards. Each gets exactly one reply through `sink`, which is `Unavailable` if
-        this node belongs to no cluster.
-        """
+        """Routes requests to their shards. Each gets exactly one reply, which is `Unavailable` outside a cluster."""
         try:
             engine = self.require_engine()
         except Unavailable as error:
@@ -275,9 +239,7 @@ class Node:
         engine.submit(requests, sink)
 
     def load_plan(self) -> ClusterMetadata | None:
-        """Returns the initial cluster metadata that this node saved during `raftcache init`, or None if there is none
-        or it cannot be read.
-        """
+        """Returns the saved plan, or None if there is none or it cannot be read."""
         try:
             return self._files.load_plan()
         except (Corruption, UnsupportedVersion):
@@ -292,9 +254,7 @@ class Node:
     # --- RPCs from other nodes ----------------------------------------------------------------------------------------
 
     def status(self) -> NodeStatus:
-        """Returns the status of this node and its replicas for `raftcache status`. Raises: `Unavailable` outside a
-        cluster.
-        """
+        """Returns this node's report for `raftcache status`. Raises: `Unavailable` outside a cluster."""
         return node_status(
             self.env,
             self.require_engine(),
@@ -306,26 +266,17 @@ class Node:
         )
 
     def _transfer(self, request: TransferLeaderRequest) -> ReplicaId:
-        """Handles the RPC by which an operator's command asks this node to give up the leadership of a shard. It begins
-        the leader transfer, and returns the replica that is to take over.
-        """
+        """Begins a leader transfer for an operator, and returns the replica that is to take over."""
         return self.require_engine().leader_transfers.on_transfer_request(request)
 
     def _require_level(self, level: int) -> None:
-        """Durably records that this node's data needs the feature level (version of formats and features) `level`, so
-        that no older release starts on it again. It is a step in finishing an upgrade.
-
-        Raises: `UnsupportedVersion` if this release does not support that level.
-        """
+        """Serves `REQUIRE_FEATURE_LEVEL`. Raises: `UnsupportedVersion` if this release is too old for `level`."""
         if level > NEWEST:
             # This node was restarted with this release after it was asked which one it runs.
             raise UnsupportedVersion(f"its release knows feature levels up to {NEWEST}, not {level}: upgrade it")
         self._files.require_level(level)
 
     def identity(self) -> NodeIdentity:
-        """Returns this node's id, addresses, labels and resources, for a node that wants to create a cluster with it or
-        add it to one.
-        """
         return NodeIdentity(
             self.entry.peer_address,
             self.entry,
@@ -338,18 +289,14 @@ class Node:
         )
 
     def _encoded_plan(self) -> bytes:
-        """Returns the encoded metadata with which this node's cluster was created, so that another node can finish an
-        interrupted `raftcache init`. Returns no bytes if this node was not one of the cluster's first members.
-        """
+        """Returns the encoded plan of this node's cluster, or no bytes if the node was not a first member."""
         plan = self.load_plan() if self.cluster is not None else None
         return plan.encode() if plan is not None and plan.cluster == self.cluster else b""
 
     # --- Becoming a member --------------------------------------------------------------------------------------------
 
     def _on_init(self, from_node: NodeId, payload: bytes, respond: OnResponse[None]) -> None:
-        """Makes this node a first member of the new cluster whose initial metadata is in the request, and responds when
-        that is done.
-        """
+        """Makes this node a first member by the plan in `payload`, and responds when that is done."""
         del from_node
         try:
             plan = ClusterMetadata.decode(payload, 1)
@@ -358,11 +305,8 @@ class Node:
         self.finish_init(self.init_steps(plan), respond)
 
     def finish_init(self, steps: Iterator[None], respond: OnResponse[None]) -> None:
-        """Finishes making this node a member of a new cluster: it runs the generator `steps` from `init_steps` to its
-        end, and then calls `respond` with None or the error.
-
-        It takes one step per event-loop iteration, because many steps take seconds in all, and peers must be served
-        meanwhile.
+        """Runs the remaining `init_steps`, and then calls `respond` with None or the error. It takes one step per
+        event-loop iteration, because they take seconds in all, and peers must be served meanwhile.
         """
 
         def step() -> None:
@@ -434,8 +378,7 @@ class Node:
             continue
 
     def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """Makes this node a member of the cluster that `metadata` describes: saves the metadata, durably records the
-        membership, and starts the node's replicas. It is a generator that opens one replica per step.
+        """Durably makes this node a member, and opens one replica per step.
 
         Raises: `StorageFull`, in which case the node has not become a member.
         """

@@ -164,11 +164,8 @@ def node_status(
     findings: ProcessFindings,
     siblings: dict[str, str],
 ) -> NodeStatus:
-    """Returns this node's report for `raftcache status`: its release, resources, connections and replicas.
-
-    `findings` are the problems that the process has found in itself. The notices about backups, damaged files and
-    balancing are added to them, and one if `siblings`, the host's other nodes by name and peer address,
-    have not joined.
+    """Returns this node's report. It adds the engine's notices to `findings`, and one if `siblings`, the peer addresses
+    of the host's other nodes by name, have not joined.
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes
@@ -213,9 +210,6 @@ def node_status(
 
 
 def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
-    """Returns one replica's report for `raftcache status`: its Raft role, term, log positions and members, its size,
-    and its problems.
-    """
     raft, configuration = replica.raft, replica.raft.configuration
     log_incomplete = engine.log_refill.problem(replica)
     return ReplicaStatus(
@@ -253,9 +247,6 @@ def _pinned_bytes(replica: Replica) -> dict[int, int]:
 
 
 def _leader_status(engine: Engine, replica: Replica) -> LeaderStatus:
-    """Returns what only a shard's leader can report for `raftcache status`: how far the followers are, whether writes
-    are refused, and what a membership change waits for.
-    """
     raft = replica.raft
     return LeaderStatus(
         write_refusal=replica.space.local_refusal or replica.space.quorum_refusal,

@@ -67,9 +67,7 @@ the push of a change asks for it within 2 s.
 
 @dataclass(slots=True, frozen=True)
 class BegunRestore:
-    """The result of beginning or resuming a restore: its stage and first revision, whether clients must now sign in,
-    and messages for the operator.
-    """
+    """The result of beginning or resuming a restore."""
 
     spec: RestoreSpec
     access_control: bool
@@ -156,8 +154,8 @@ class BackupAdmin:
         await self._peers.update_metadata(with_report)
 
     def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
-        """Validates a request to copy a shard. Raises: `InvalidRequest` for an invalid backup id or an unknown shard or
-        node; `Unavailable` outside a cluster. A shard that was split counts as known, because its copy outlives it.
+        """Raises `InvalidRequest` for a wrong backup, shard or node, and `Unavailable` outside a cluster. A shard that
+        was split counts as known, because its backup copy outlives it.
         """
         _check_backup(backup)
         if not CATALOG_SHARD < shard < self._node.require_engine().metadata.next_shard:
@@ -181,13 +179,11 @@ class BackupAdmin:
         always_enabled: bool = False,
         origin: JobOrigin = OPERATOR,
     ) -> BegunRestore:
-        """Begins or resumes the restore of the backup with the id `backup`, and closes the cluster to clients. Returns
-        the restore's stage, with messages for the operator. If access control is on afterwards, it first waits until
-        every node knows that.
+        """Begins or resumes a restore, and closes the cluster to clients. If the cluster was open, or access control is
+        on afterwards, it waits until every node knows of the restore.
 
         `revision` is the highest revision in the backup, `saved_ms` the time at which it was saved, and `auth` its
-        users, roles and tokens, which are merged into the cluster's. `always_enabled` says that this node makes clients
-        sign in even while access control is off. `origin` says who asked for the restore, for its job record.
+        users, which are merged into the cluster's. `always_enabled` is as for `auth_table`.
 
         Raises: `PreconditionFailed` if the cluster holds keys or leases, has had another or a completed restore, or has
         users or roles that conflict with the backup's; `Unavailable` if a node does not respond, and the call must be
@@ -220,9 +216,7 @@ class BackupAdmin:
         return BegunRestore(spec, metadata.auth.enabled or always_enabled, notes)
 
     async def _await_all_nodes(self, metadata: ClusterMetadata) -> None:
-        """Waits until every node of the cluster has `metadata` or a later version. Raises: `Unavailable` if some node
-        has not confirmed that after a few seconds.
-        """
+        """Waits until every node has at least `metadata`. Raises: `Unavailable` after `SPREAD_TIMEOUT_NS`."""
         clock, behind = self._node.clock, set(metadata.nodes) - {self._node.node}
         give_up_ns = clock.monotonic_ns() + SPREAD_TIMEOUT_NS
         while True:
@@ -269,8 +263,7 @@ class BackupAdmin:
                 raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")
 
     async def finish_restore(self, backup: int) -> None:
-        """Ends the restore of a backup after all its keys are written: the shards accept no more restored keys, and the
-        cluster opens to clients.
+        """Ends a restore after all its keys are written, and opens the cluster to clients.
 
         Raises: `PreconditionFailed` if the restore of this backup has not begun or was cancelled; any error of a write.
         """
@@ -285,10 +278,7 @@ class BackupAdmin:
         )
 
     async def _check_empty(self, metadata: ClusterMetadata) -> None:
-        """Checks that no shard holds data, before a backup is restored into the cluster.
-
-        Raises: `PreconditionFailed` if one has keys or leases; `Unavailable` while namespaces are changing.
-        """
+        """Raises `PreconditionFailed` if a shard has keys or leases, and `Unavailable` while namespaces change."""
         contents = {each.number: f"keys in the namespace {name}" for name, each in metadata.namespaces.by_name.items()}
         for number, what in (contents | {LEASES: "leases or locks"}).items():
             for shard in self._shards():
@@ -308,9 +298,7 @@ class BackupAdmin:
         return list(self._node.require_engine().registry.owners)
 
     async def _read_barrier(self, shard: ShardId) -> Reply:
-        """Makes a minimal linearizable read of the shard. The reply's `index` covers every write that was acknowledged
-        before.
-        """
+        """Makes a minimal linearizable read, whose `index` covers every write that was acknowledged before."""
         return await self._submit(shard, Scan(b"", b"\0", limit=1, bytes_max=1))
 
     async def _submit(self, shard: ShardId, operation: Operation) -> Reply:
@@ -355,9 +343,7 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
 def _with_restore_begun(
     spec: RestoreSpec, origin: JobOrigin, now_ms: int, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with the job that restores the backup `spec` marked as running. It creates the job,
-    uses the one that `init --for-restore` made, or resumes a cancelled one.
-    """
+    """Starts a restore job: a new one, the one that `init --for-restore` made, or a cancelled one."""
     job = metadata.restore_job
     if job is None:
         metadata = submit_job(metadata, spec, origin, now_ms)
@@ -369,9 +355,7 @@ def _with_restore_begun(
 
 
 def _with_restore_stage(backup: int, stage: RestoreStage, now_ms: int, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Returns the metadata with the restore job of `backup` advanced to `stage`. A job that is further already stays as
-    it is.
-    """
+    """Advances the restore of `backup` to `stage`, unless it is further already."""
     old, job = _restore_spec(metadata, backup), metadata.restore_job
     if job is None or not job.is_open or old.stage > stage:
         return metadata

@@ -34,9 +34,7 @@ INIT_SHARD_TIMEOUT_NS = 500 * MS
 shared disk.
 """
 INITS_AT_ONCE_MAX = 48
-"""The most nodes that `init` makes members at once. Each takes a connection of its own, and a node opens at most 64 of
-those.
-"""
+"""The most nodes that `init` makes members at once. Each takes a separate connection, of at most 64."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -48,9 +46,7 @@ class FirstAdmin:
 
 
 class ClusterBootstrap:
-    """Coordinates `raftcache init`: it writes the initial cluster metadata, and makes each of the given nodes a
-    member.
-    """
+    """Coordinates `raftcache init`."""
 
     def __init__(self, node: Node, peers: PeerClient) -> None:
         self._node = node
@@ -128,9 +124,7 @@ class ClusterBootstrap:
         return plan.cluster
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
-        """Sends the initial cluster metadata to the node at `address`, and waits until it is a member. It retries while
-        that node is busy with an earlier request.
-        """
+        """Sends the plan to a node, and waits until it is a member. It retries while an earlier request runs there."""
         clock = self._node.clock
         while True:
             try:
@@ -143,8 +137,7 @@ class ClusterBootstrap:
                 return
 
     async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, NodeIdentity]:
-        """Returns the identities of the new cluster's nodes: those at the addresses, this node, and the other nodes on
-        their hosts.
+        """Identifies this node, those at the addresses, and the other nodes on their hosts.
 
         Raises: `InvalidRequest` if two addresses lead to the same node.
         """
@@ -172,8 +165,7 @@ class ClusterBootstrap:
         replicas: int,
         for_restore: bool,
     ) -> ClusterMetadata:
-        """Returns the initial cluster metadata: that of an interrupted `init` of the same nodes, or else a new one,
-        which is saved on this node.
+        """Returns the plan of an interrupted `init` of the same nodes, or else saves and returns a new one.
 
         Raises: `PreconditionFailed` if a node belongs to another cluster, or an `init` with other options has begun;
         `InvalidRequest` if two nodes have the same name.
@@ -243,17 +235,14 @@ class ClusterBootstrap:
         return plan
 
     async def _plan_of(self, member: NodeIdentity) -> ClusterMetadata | None:
-        """Fetches the initial cluster metadata that `member` saved in an earlier `init`. Returns None if it has
-        none.
-        """
+        """Fetches the plan that `member` saved in an earlier `init`, if any."""
         plan = await self._peers.call_address(member.entry.peer_address, FETCH_INIT_PLAN, None)
         return ClusterMetadata.decode(plan, 1) if plan else None
 
 
 async def _initial_auth_table(admin: FirstAdmin | None, earlier: ClusterMetadata | None) -> AuthTable:
-    """Returns the users of a new cluster: none, or `admin` with access control on. `earlier` is the initial metadata of
-    an interrupted `init`, if any. If it has the same name and password, its password hash is reused, so that both
-    attempts give the same result.
+    """Returns the users of a new cluster: none, or `admin` with access control on. A matching password hash in the
+    `earlier` plan is reused, so that both attempts give the same result.
 
     Raises: `InvalidRequest` for an invalid name or password.
     """

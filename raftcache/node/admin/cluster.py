@@ -96,12 +96,7 @@ class ClusterAdmin:
         for_restore: bool = False,
         admin: FirstAdmin | None = None,
     ) -> ClusterId:
-        """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
-
-        With `shards` 0 there is one shard for each node, and with `replicas` 0 the replica count is three. With
-        `for_restore` the cluster refuses clients until a backup is restored into it. With `admin` it has that user,
-        and access control on. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
-        """
+        """Creates a cluster, as `ClusterBootstrap.init` describes."""
         return await ClusterBootstrap(self._node, self._peers).init(
             peer_addresses, shards, replicas=replicas, for_restore=for_restore, admin=admin
         )
@@ -229,10 +224,9 @@ class ClusterAdmin:
         return f"node {name} ({node}) was removed"
 
     async def raise_feature_level(self, *, dry_run: bool = False) -> str:
-        """Finishes an upgrade by raising the cluster's feature level (the version of the formats and features that all
-        nodes may use) to the newest that this release supports. Returns a message for the operator.
+        """Finishes an upgrade by raising the feature level to the newest that this release supports, and returns a
+        message for the operator. Afterwards no node can go back to an older release.
 
-        Afterwards no node can go back to an older release.
         Raises: `PreconditionFailed`, naming the nodes that are down or run an older release; `Unavailable` if a node
         fails meanwhile.
         """
@@ -274,7 +268,7 @@ class ClusterAdmin:
         return SubmitResult(f"{name} is {value_as_text(name, value)} in the whole cluster")
 
     async def _set_replica_count(self, count: int, origin: JobOrigin) -> SubmitResult:
-        """Sets the replica count, submits the job that brings the shards to it, and returns a message for the operator."""
+        """Sets the replica count, and submits the job that brings the shards to it."""
         spec, now_ms = ReplicaCountSpec(count), self._node.clock.wall_ms()
         after = await self._peers.update_metadata(partial(submit_job, spec=spec, origin=origin, now_ms=now_ms))
         lines = [f"replicas is {count} in the whole cluster"]
@@ -351,9 +345,7 @@ class ClusterAdmin:
         return SubmitResult(summary if job is None else f"{summary} (job {job.id}, {job.state.value})", job)
 
     async def _wait_for_leader(self, shard: ShardId) -> ClusterInfo:
-        """Returns the cluster's status as soon as `shard` has a leader, or after `TRANSFER_TIMEOUT_NS`. An election or
-        leader transfer ends by itself.
-        """
+        """Returns the cluster's status once an election or transfer in `shard` has ended, or after a timeout."""
         give_up_ns = self._node.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
         while True:
             info = await self.cluster()
@@ -391,9 +383,7 @@ class ClusterAdmin:
 
 
 def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
-    """Raises `PreconditionFailed` if one of the `replaced` nodes is up and holds replicas, because the operator may
-    have named the wrong node.
-    """
+    """Raises `PreconditionFailed` if a `replaced` node is up and holds replicas: it may be named by mistake."""
     for node in info.nodes:
         if node.node in replaced and node.alive and node.replicas:
             down = ", ".join(other.name for other in info.nodes if not other.alive) or "none"
@@ -404,11 +394,9 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
 
 
 def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Cancels the addition of a replica: returns the cluster metadata with the request `spec` applied, which removes a
-    replica that is still being added. `checked` is the change that the caller found this to be, on its own copy of the
-    metadata.
+    """Applies `spec`, which the caller has `checked` to cancel the addition of a replica.
 
-    Raises: `PreconditionFailed` if the shard has changed meanwhile, so that the request would now remove a voter.
+    Raises: `PreconditionFailed` if the shard has changed meanwhile, so that `spec` would now remove a voter.
     """
     changed = begin_replica_change(metadata, spec)
     change = changed.shards[spec.shard].change
@@ -420,11 +408,8 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
 def _submit_and_begin(
     spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with a new job for the replica change `spec`, begun in the same write if nothing
-    holds it back.
-
-    All jobs that change a single replica are advanced by one step, oldest first, so that the new one does not overtake
-    them.
+    """Submits a replica change, and begins it in the same write if it can. Older replica changes advance first, so that
+    the new one does not overtake them.
     """
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():
@@ -442,9 +427,7 @@ def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
 
 
 def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: ReplicaChange) -> None:
-    """Raises `PreconditionFailed` if the node that is to get the new replica is down. The change would wait for it, and
-    block other changes.
-    """
+    """Raises `PreconditionFailed` if the receiving node is down, because the change would wait and block others."""
     placed = shard.replica(change.incoming)
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
     if node is not None and not node.alive:

@@ -25,11 +25,7 @@ STEP_SHARDS: Final = 100
 
 
 def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int) -> Iterator[None]:
-    """Fills the empty `info` with the status of the cluster at the time `now_ms`, given the reports of the nodes that
-    responded.
-
-    It is a generator that yields after every `STEP_SHARDS` shards, so that the caller can let the event loop run.
-    """
+    """Fills the empty `info`. It yields after every `STEP_SHARDS` shards, so that the event loop can run."""
     reports = {report.replica: report for status in statuses.values() for report in status.replicas}
     info.feature_level = metadata.feature_level
     info.settings = settings_as_text(metadata.settings)
@@ -56,9 +52,7 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
 
 
 def feature_level_blockers(info: ClusterInfo, level: int) -> list[str]:
-    """Returns a message for each node that keeps an upgrade from being finished, because it is down or its release does
-    not support the feature level (version of formats and features) `level`.
-    """
+    """Returns a message for each node that is down, or too old for the feature level `level`."""
     refusals = []
     for node in info.nodes:
         if not node.alive:
@@ -88,7 +82,7 @@ def _node_info(entry: NodeMetadata, status: NodeStatus | None) -> NodeInfo:
 
 
 def _shard_info(shard: ShardMetadata, statuses: NodeStatuses, reports: ReplicaStatuses) -> ShardInfo:
-    """Returns the status of a shard by its leader's report, or by that of its most up-to-date replica if it has no leader."""
+    """Returns a shard's status by the report of its leader, or else of its most up-to-date replica."""
     own = [reports[placed.replica] for placed in shard.replicas if placed.replica in reports]
     leader = max((each for each in own if each.as_leader), key=lambda each: each.term, default=None)
     best = leader or max(own, key=lambda each: (each.term, each.commit_index), default=None)

@@ -23,9 +23,7 @@ class DiagnosticsAdmin:
         self._peers = PeerClient(node)
 
     async def events(self, wanted: EventFilter) -> tuple[list[JournalEvent], list[str]]:
-        """Collects the cluster's logged events, such as elections and failures, from the nodes. Returns the newest that
-        match `wanted`, oldest first, and the names of the nodes that did not respond.
-        """
+        """Returns the newest events that match `wanted`, oldest first, and the names of the silent nodes."""
         metadata = self._node.require_engine().metadata
         sources = self._sources(metadata)
         responses = await self._peers.call_all(sources, LIST_EVENTS, wanted)
@@ -34,9 +32,7 @@ class DiagnosticsAdmin:
         return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:
-        """Returns the nodes to ask for events: this node and the few that keep copies of all events, or every node if
-        one of those is unreachable.
-        """
+        """Returns the nodes to ask for events: this one and the `keeper_nodes`, or all if one is unreachable."""
         here = {self._node.node}
         others = set(keeper_nodes(metadata)) - here
         if all(map(self._node.network.connected, others)):
@@ -44,8 +40,7 @@ class DiagnosticsAdmin:
         return set(metadata.nodes) | here
 
     async def examine(self, node: NodeId, *, metrics: bool) -> NodeExamination:
-        """Asks a node for a diagnostic report on its settings and its machine, for `raftcache doctor`. With `metrics`
-        it includes the node's Prometheus metrics.
+        """Asks a node for its diagnostic report, optionally with its Prometheus metrics.
 
         Raises: `InvalidRequest` for an unknown node; another `RaftCacheError` if it does not respond.
         """
@@ -72,9 +67,7 @@ class DiagnosticsAdmin:
 
 
 def _decode_events(newest_first: list[str], metadata: ClusterMetadata) -> list[JournalEvent]:
-    """Decodes journal lines into events, oldest first. It replaces the node id in an event's `peer` field by the node's
-    name.
-    """
+    """Decodes journal lines into events, oldest first, with a node's name in place of its id in `peer`."""
     names = {str(node): entry.name for node, entry in metadata.nodes.items()}
     events = [JournalEvent.decode(line) for line in reversed(newest_first)]
     for event in events:

@@ -24,9 +24,7 @@ from raftcache.telemetry.journal import EventJournal, newest_lines
 KEEPERS_MIN = 3
 """The minimum number of nodes that keep copies of all events, if the cluster has that many."""
 PAGE_BYTES = LINE_BYTES_MAX
-"""The maximum bytes of events in one request to a keeper node. That is some 150 events, so a whole journal takes half a
-minute.
-"""
+"""The most bytes in one request to a keeper. That is some 150 events, so a whole journal takes half a minute."""
 
 LIST_EVENTS = Rpc(76, EventFilter, list[str], timeout_ms=1500)
 """The RPC that returns the encoded events in the receiver's journal that match a filter."""
@@ -35,11 +33,7 @@ STORE_EVENTS = Rpc(77, list[str], str, timeout_ms=2000)
 
 
 def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
-    """Returns the nodes that keep copies of every node's logged events, so that these survive the loss of a node.
-
-    They are those with a replica of the catalog (the shard that stores the cluster metadata), which are spread over
-    failure domains already, and further nodes if these are fewer than three.
-    """
+    """Returns the catalog's nodes, which are spread over failure domains already, and more up to `KEEPERS_MIN`."""
     catalog = metadata.shards.get(CATALOG_SHARD)
     found = [placed.node for placed in catalog.replicas] if catalog is not None else []
     if len(found) < KEEPERS_MIN:
@@ -49,9 +43,7 @@ def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
 
 @dataclass(slots=True)
 class _KeeperProgress:
-    """Tracks which of this node's logged events one other node has stored as a backup copy, so that only the missing
-    ones are sent to it.
-    """
+    """Which of this node's events one keeper has stored."""
 
     run: str = ""
     """The id of the keeper's process that confirmed `stored`. After a restart the keeper may have lost some events."""
@@ -63,9 +55,7 @@ class _KeeperProgress:
 
 
 class EventReplicator:
-    """Copies this node's logged events, such as elections and failures, to a few other nodes, so that they survive the
-    loss of this one. It also stores the events of other nodes, and serves queries for events.
-    """
+    """Sends this node's events to the keepers, stores those of other nodes, and serves queries for events."""
 
     def __init__(self, node: Node, journal: EventJournal) -> None:
         self._node = node
@@ -75,9 +65,7 @@ class EventReplicator:
         node.env.rpc.serve(STORE_EVENTS, self._on_page)
 
     def tick(self) -> None:
-        """Sends one batch of logged events to each of the nodes that keep backup copies of them, if it lacks some. It
-        must be called once a second.
-        """
+        """Sends one page to each keeper that lacks events. It must be called once a second."""
         self._journal.end_round()
         engine = self._node.engine
         if engine is None:
@@ -89,9 +77,7 @@ class EventReplicator:
                 self._send_page(node, keeper)
 
     def _send_page(self, node: NodeId, keeper: _KeeperProgress) -> None:
-        """Sends `node`, which keeps backup copies of logged events, one batch of the newest events that it has not
-        confirmed. `keeper` tracks what it has confirmed.
-        """
+        """Sends a keeper the newest events that it has not confirmed."""
         version, lines = self._journal.version, self._journal.lines()
         keeper.stored &= lines
         page = newest_lines(lines - keeper.stored, PAGE_BYTES)
@@ -102,12 +88,7 @@ class EventReplicator:
         self._node.env.rpc.call(node, STORE_EVENTS, page, partial(self._on_page_stored, keeper, page))
 
     def _on_page_stored(self, keeper: _KeeperProgress, page: list[str], run: str | RaftCacheError) -> None:
-        """Records that another node has stored the batch of logged events `page` as a backup copy, unless `run` is an
-        error.
-
-        `run` is the id of that node's process. If it has changed, the node has restarted and may have lost events, so
-        its earlier confirmations are forgotten.
-        """
+        """Records that the keeper has stored `page`. A new `run` voids its earlier confirmations."""
         keeper.in_flight = False
         if isinstance(run, RaftCacheError):
             return
@@ -116,8 +97,6 @@ class EventReplicator:
         keeper.stored.update(page)
 
     def _on_page(self, page: list[str]) -> str:
-        """Stores a batch of logged events from another node in this node's event journal, as a backup copy. Returns the
-        id of this process, by which the sender notices a restart.
-        """
+        """Stores another node's events. Returns the id of this process, by which the sender notices a restart."""
         self._journal.merge(page)
         return self._journal.run

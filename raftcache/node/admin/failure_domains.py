@@ -14,9 +14,7 @@ from raftcache.node.admin.findings import Finding
 
 
 def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice for `raftcache status` if only some nodes have a zone or a rack label, because replicas are then
-    not spread over zones or racks.
-    """
+    """Yields a notice if only some nodes have a zone or rack label, which keeps replicas from being spread."""
     label, lacking = missing_label(metadata.remaining_localities())
     if lacking:
         text = (
@@ -27,11 +25,8 @@ def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice for `raftcache status` for each zone, rack or host whose failure would cost a shard with several
-    voters its quorum.
-
-    Zones are not checked if the cluster has only one, and likewise racks and hosts. A shard is named only for its
-    widest such domain.
+    """Yields a notice for each zone, rack or host whose failure would cost a shard with several voters its quorum,
+    unless it is the only one of its kind. A shard is named only for its widest such domain.
     """
     exposed: dict[str, list[ShardId]] = {}
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
@@ -57,9 +52,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def replica_count_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice for `raftcache status` if the cluster has too few hosts or zones for its replica count, and one
-    if shards have fewer replicas than they could have while no job is adding any.
-    """
+    """Yields notices if hosts or zones are too few, and if shards lack replicas that no job is adding."""
     if shortage := domain_shortage(metadata):
         yield shortage
     if replica_count_job(metadata) is None and (short := shards_to_resize(metadata, shrink=False)):
@@ -86,7 +79,5 @@ def domain_shortage(metadata: ClusterMetadata) -> Finding | None:
 
 
 def _rack_name(locality: Locality) -> str:
-    """Returns the name of a node's rack for messages, such as `rack r1 in zone a`. The zone is included because racks
-    in different zones may have the same label.
-    """
+    """Names a rack together with its zone, because racks in different zones may have the same label."""
     return f"rack {locality.rack} in zone {locality.zone}" if locality.zone else f"rack {locality.rack}"

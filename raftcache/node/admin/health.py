@@ -43,10 +43,8 @@ _BEHIND: Final = {
 def find_problems(
     metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses, now_ms: int
 ) -> list[Finding]:
-    """Returns all problems and notices of the cluster, given the status reports of the nodes that responded and of
-    their replicas. `now_ms` is the time in milliseconds since 1970.
-
-    The texts quote no keys, because the admin port and support bundles show them.
+    """Returns all problems and notices of the cluster. `now_ms` is the wall-clock time. The texts quote no keys,
+    because the admin port and support bundles show them.
     """
     found = list(_absent_node_findings(metadata, statuses))
     for shard in info.shards:
@@ -79,10 +77,8 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
 
 
 def _earliest_onset(witnesses: list[NodeStatus], *keys: str) -> int:
-    """Returns since when a problem has existed, in milliseconds since 1970: the earliest time at which one of the nodes
-    `witnesses` first saw it, or 0 if none has. `keys` name the problem, as in `no_leader/3`.
-
-    The earliest counts, because a node that has restarted saw only the end.
+    """Returns the wall-clock time in milliseconds at which one of `witnesses` first saw one of the problems `keys`,
+    such as `no_leader/3`, or 0. The earliest counts, because a node that has restarted saw only the end.
     """
     times = [each.findings.since_ms[key] for each in witnesses for key in keys if key in each.findings.since_ms]
     return min(times, default=0)
@@ -104,10 +100,8 @@ def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> 
 
 
 def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, held: int, displaced: bool) -> tuple[str, str]:
-    """Returns the problem code and the message that `raftcache status` shows for a node that does not respond. The
-    message says what the cluster does or did about it.
-
-    `held` is the number of its replicas. `displaced` says that a different node answers at its address.
+    """Returns the problem code and message for a node that does not respond. `held` is the number of its replicas.
+    `displaced` says that a different node answers at its address.
     """
     listed = metadata.nodes[node]
     text = f"node {metadata.display_name(node)} does not respond"
@@ -139,9 +133,7 @@ def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, held: int,
 
 
 def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
-    """Yields the problems and notices that one node reports about itself, such as a full disk or a replica that cannot
-    be opened.
-    """
+    """Yields the problems and notices that one node reports about itself."""
     found: list[tuple[str, str]] = []
     if status.write_refusal:
         found.append(("disk_full" if status.disk_full else "memory_full", status.write_refusal))
@@ -178,9 +170,7 @@ def _link_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Fin
 
 
 def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
-    """Yields a problem for each node whose log writes hang, or are so much slower than the best other node's that it
-    gives up its leaderships.
-    """
+    """Yields a problem for each node whose log writes hang, or are so slow that it gives up its leaderships."""
     for node, status in statuses.items():
         now_ms = status.log_latency_ms
         others = (each.advertised_log_latency_ms for other, each in statuses.items() if other != node)
@@ -193,9 +183,7 @@ def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> It
 def _shard_findings(
     metadata: ClusterMetadata, shard: ShardInfo, statuses: NodeStatuses, reports: ReplicaStatuses
 ) -> Iterator[Finding]:
-    """Yields the problems of one shard, such as a lost quorum, no leader, or replicas that are stopped, behind or
-    inconsistent.
-    """
+    """Yields the problems of one shard and its replicas."""
     number = shard.shard
     snapshot = "it waits for a snapshot" + _snapshot_failures(shard, statuses)
     if shard.leader == NO_REPLICA and (why := _why_no_state_is_usable(metadata, shard, reports)):
@@ -255,7 +243,7 @@ def _why_no_state_is_usable(metadata: ClusterMetadata, shard: ShardInfo, reports
 def _leader_findings(
     metadata: ClusterMetadata, shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatuses, reports: ReplicaStatuses
 ) -> Iterator[Finding]:
-    """Yields the problems of a shard that only its leader knows: refused writes, and wrong, diverged or lagging members."""
+    """Yields the problems of a shard that only its leader knows."""
     number = shard.shard
     if full := leader.write_refusal:
         since_ms = _earliest_onset(
@@ -342,9 +330,7 @@ def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, statu
 
 
 def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
-    """Yields a notice for `raftcache status` for each job, such as a replica move, that makes no progress, and for each
-    node that is drained of its leaderships.
-    """
+    """Yields a notice for each stalled job and each drained node."""
     stalled = {job_id for status in statuses.values() for job_id in status.stalled_jobs}
     for job in metadata.open_jobs():
         if job.id in stalled:
@@ -367,9 +353,7 @@ def _backup_findings(backups: BackupStatus, now_ms: int) -> Iterator[Finding]:
 
 
 def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:
-    """Yields the findings about the cluster as a whole: different election timeouts, an unfinished upgrade, an
-    unfinished restore.
-    """
+    """Yields the findings about the cluster as a whole."""
     for text in uneven_timeouts(info):
         yield Finding("uneven_timeouts", text)
     known = min([node.feature_level for node in info.nodes], default=0)

@@ -35,7 +35,7 @@ from raftcache.shard.split.split_point import SPLIT_POINTS, SplitPoint
 
 
 class JobAdmin:
-    """Serves the admin calls that submit, list and cancel jobs. A job is the record of one change of the cluster."""
+    """Serves the admin calls that submit, list and cancel jobs."""
 
     def __init__(self, node: Node, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
         self._node = node
@@ -43,16 +43,12 @@ class JobAdmin:
         self._cluster = cluster
 
     async def list_jobs(self, *, ended: bool = False) -> list[Job]:
-        """Returns the open jobs, or with `ended` the ended ones, oldest first. It reads this node's copy of the
-        metadata, so it needs no quorum.
-        """
+        """Returns the open or else the `ended` jobs that this node knows, oldest first. It needs no quorum."""
         jobs = self._node.require_engine().metadata.jobs
         return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
     async def find(self, name: str) -> Job | None:
-        """Returns the job (a recorded change of the cluster) whose id or idempotency key is `name`, or None. If this
-        node's copy of the cluster metadata has no such job, it reads the current metadata.
-        """
+        """Returns the job with this id or idempotency key, or None. An unknown one is looked up in the catalog."""
         # A node that was removed can still report that its own decommission is done.
         engine = self._node.engine or self._node.require_engine()
         job = _find_by_name(engine.metadata, name)
@@ -61,9 +57,7 @@ class JobAdmin:
         return job
 
     async def steps(self, job: Job) -> list[str]:
-        """Returns one line for each shard that the job is changing, with what the shard's leader says that it waits
-        for.
-        """
+        """Returns one line for each shard that the job is changing, with what its leader waits for."""
         shards = (
             {shard.shard for shard in self._node.require_engine().metadata.shards_of_job(job)} if job.is_open else set()
         )
@@ -73,12 +67,7 @@ class JobAdmin:
         return [f"shard {each.shard}: {each.change}" for each in info.shards if each.shard in shards and each.change]
 
     async def submit(self, spec: JobSpec, origin: JobOrigin = OPERATOR, *, dry_run: bool = False) -> SubmitResult:
-        """Submits a change of the cluster, such as a drain or a decommission, as a job that runs in the background.
-        Returns the job with a description. With `dry_run` it only checks and describes the job.
-
-        Raises: `InvalidRequest` or `PreconditionFailed` if the job is refused, for example because its replicas would
-        not fit.
-        """
+        """Submits a job. Raises: `InvalidRequest` or `PreconditionFailed` if it is refused, as for lack of space."""
         if isinstance(spec, LabelSpec):
             await self._check_settings(spec)
         submit = partial(submit_job, spec=spec, origin=origin, now_ms=self._node.clock.wall_ms())
@@ -87,10 +76,8 @@ class JobAdmin:
     async def submit_with(
         self, submit: Callable[[ClusterMetadata], ClusterMetadata], spec: JobSpec, origin: JobOrigin, *, dry_run: bool
     ) -> SubmitResult:
-        """Checks the disk space for a job, and submits it by applying `submit` to the cluster metadata. Returns the job
-        with a description.
-
-        `submit` must add the job for `spec`, and may make other changes in the same write.
+        """Checks the disk space for a job, and applies `submit` to the cluster metadata. `submit` must add the job for
+        `spec`, and may make other changes in the same write.
         """
         before = await self._peers.read_metadata()
         if (
@@ -195,11 +182,7 @@ class JobAdmin:
         return after.jobs[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
-        """Checks that a request to change nodes' zone, rack or host labels does not contradict their configuration,
-        because a running node would undo the change at once.
-
-        Raises: `PreconditionFailed` if a running node has another value for one of the labels in its own settings.
-        """
+        """Raises `PreconditionFailed` if a label contradicts the settings of a running node, which would undo it."""
         for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:
                 entry = (await self._peers.call(node, IDENTIFY_NODE, None)).entry
@@ -213,9 +196,7 @@ class JobAdmin:
 
 
 def _check_room_for_split(metadata: ClusterMetadata, shard: ShardMetadata, space: SpaceUsage) -> None:
-    """Raises `PreconditionFailed` unless as many hosts as the shard has voters have an active node with the disk space
-    for a copy of it.
-    """
+    """Raises `PreconditionFailed` unless enough hosts have an active node with disk space for the children."""
     budget = DiskBudget(metadata, space)
     active = [node for node in metadata.nodes if metadata.is_active(node)]
     needs = f"the new shards need {len(shard.voters())} hosts with an active node"
@@ -238,9 +219,7 @@ def space_of(info: ClusterInfo) -> SpaceUsage:
 
 
 def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> SubmitResult:
-    """Returns the result that an operator gets for submitting the job. If the metadata `before` the call had the job
-    already, the result says so.
-    """
+    """Returns the result of submitting `job`, which says so if the job existed `before` the call."""
     if job.id < before.next_change:
         return SubmitResult(f"job {job.id}: {job.what} ({job.state.value} already)", job)
     what = (

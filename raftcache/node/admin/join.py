@@ -52,9 +52,7 @@ def describe_join(found: NodeIdentity, *, before: ClusterMetadata, after: Cluste
 
 
 def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: ClusterMetadata) -> str:
-    """Returns a phrase for the operator that says which replicas the joined node holds, when it will get some, or why
-    it will get none.
-    """
+    """Returns a phrase on which replicas the joined node holds, when it will get some, or why it will get none."""
     if listed.state is not NodeState.ACTIVE:
         return f"it is still {listed.state.value} and gets no replicas"
     for job, _ in replacements_by(metadata, [found]):

@@ -14,9 +14,7 @@ from raftcache.telemetry.facts import NodeFacts
 
 @dataclass(slots=True)
 class ReplicaInfo:
-    """The status of one replica of a shard, as the shard's leader reports it, or the most up-to-date replica if there
-    is no leader.
-    """
+    """The status of one replica, as reported by the shard's leader, or else by its most up-to-date replica."""
 
     replica: ReplicaId
     node: NodeId
@@ -58,14 +56,12 @@ class ShardInfo:
     state_bytes: int = 0
     """The size in bytes of the shard's live state. It is also 0 if no replica answers."""
     closed: bool = False
-    """Whether a split has replaced the shard by two new ones, so that it only waits to be deleted."""
+    """Whether a split has closed the shard."""
 
 
 @dataclass(slots=True)
 class NodeInfo:
-    """The status of one node for operators: its advertised addresses, whether it responds, its release, and what it
-    holds.
-    """
+    """The status of one node for operators."""
 
     node: NodeId
     name: str
@@ -104,11 +100,8 @@ class ClusterInfo:
     healthy: bool = False
     problems: list[str] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
-    """Messages on what will become a problem if nobody acts, such as a certificate that expires soon. The cluster still
-    counts as healthy.
-    """
+    """Messages on what will become a problem if nobody acts. The cluster still counts as healthy."""
     feature_level: int = 0
-    """The cluster's feature level: the number of the newest feature set that all nodes support and may use."""
     settings: dict[str, str] = field(default_factory=dict)
     """The cluster settings that differ from their defaults, as operators write them."""
     findings: list[Finding] = field(default_factory=list)
@@ -121,9 +114,7 @@ class ClusterInfo:
 
 @dataclass(slots=True)
 class SubmitResult:
-    """The result of an operator's request to change the cluster: a description, and the job that carries the change
-    out.
-    """
+    """The result of an operator's request to change the cluster."""
 
     description: str
     job: Job | None = None
@@ -134,10 +125,7 @@ class SubmitResult:
 
 @dataclass(slots=True)
 class JoinResult:
-    """The result of `node join`: the id of the node that joined, and a report for the operator.
-
-    If a machine runs several nodes, all of them join. The id is then that of the first.
-    """
+    """The result of `node join`, which adds all nodes of a host."""
 
     node: NodeId
     """The node at the given address."""
@@ -175,9 +163,7 @@ class NamespaceInfo:
 
 @dataclass(slots=True)
 class NodeExamination:
-    """One node's diagnostic report on its settings and its machine, optionally with its metrics, for `raftcache doctor`
-    and support bundles.
-    """
+    """One node's report on its settings and its host, for `raftcache doctor` and support bundles."""
 
     facts: NodeFacts
     metrics: str

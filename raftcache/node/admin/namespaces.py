@@ -35,7 +35,7 @@ SPLIT_TIMEOUT_NS: Final = 1_000 * MS
 
 
 class NamespaceAdmin:
-    """Serves the admin calls that create, change, drop and list namespaces."""
+    """Serves the admin calls for namespaces. Each change returns a message for the operator."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -44,10 +44,8 @@ class NamespaceAdmin:
     async def create(
         self, name: str, settings: NamespaceChange, slot: int | None = None, *, pinned_by_default: bool = False
     ) -> str:
-        """Creates a namespace, waits until the nodes and shards know it, and returns a message for the operator.
-
-        `slot` is the slot that a pinned namespace must get. Without it, the namespace is placed on a shard with the
-        fewest pinned namespaces. `pinned_by_default` says whether it is pinned if `settings` leave that open.
+        """Creates a namespace. `slot` is the slot that a pinned one must get; without it, a shard with the fewest
+        pinned namespaces is chosen. `pinned_by_default` applies if `settings` leave the kind open.
 
         Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
         or there are too many.
@@ -75,11 +73,8 @@ class NamespaceAdmin:
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
-        """Changes a namespace's settings, waits until the nodes and shards know them, and returns a message that also
-        says if it is now over its limit.
-
-        If the change could make keys expire or be evicted sooner, `before_loss` is called first, and may refuse it by
-        raising an error.
+        """Changes a namespace's settings. If keys could then expire or be evicted sooner, `before_loss` is called
+        first, and may refuse the change by raising an error.
 
         Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings.
         """
@@ -103,8 +98,7 @@ class NamespaceAdmin:
         )
 
     async def drop(self, name: str) -> str:
-        """Drops a namespace if it exists, waits until the nodes and shards know it, and returns a message for the
-        operator.
+        """Drops a namespace if it exists.
 
         Raises: `InvalidRequest` for the default namespace; `Unavailable` if one of its shards has no leader.
         """
@@ -114,10 +108,10 @@ class NamespaceAdmin:
         return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}")
 
     async def rename(self, name: str, *, new_name: str) -> str:
-        """Renames a namespace, waits until the nodes and shards know that, and returns a message for the operator.
+        """Renames a namespace.
 
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `new_name` is taken; `Unavailable` if
-        a shard has no leader.
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `new_name` is taken; `Unavailable` if a
+        shard has no leader.
         """
         listed = await self._update_names(name, lambda old: old.with_renamed(name, new_name=new_name))
         return await self._wait_until_propagated(listed, new_name, f"namespace {name} is called {new_name} now")
@@ -125,12 +119,11 @@ class NamespaceAdmin:
     async def replace(
         self, name: str, *, replacement: str, old_name: str, if_versions: dict[str, str] | None = None
     ) -> str:
-        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until
-        the nodes and shards know that, and returns a message for the operator.
+        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`.
 
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if
-        a namespace that `if_versions` names has another `NamespaceInfo.version`, or locks that are held;
-        `Unavailable` if a shard has no leader.
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if a namespace
+        that `if_versions` names has another `NamespaceInfo.version`, or locks that are held; `Unavailable` if a shard
+        has no leader.
         """
         listed = await self._update_names(
             name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), if_versions
@@ -204,10 +197,7 @@ class NamespaceAdmin:
         return parts
 
     async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
-        """Waits until the responding nodes, and the shards of the namespace `name` if it exists, have the list `listed`.
-
-        Returns `response`, the message for the operator. After a timeout it appends a warning to it.
-        """
+        """Waits for the nodes and shards to have `listed`. Returns `response`, with a warning after a timeout."""
         try:
             await self._await_adoption(listed, [listed.named(name)] if name in listed.by_name else [], by_nodes=True)
         except Unavailable:
@@ -215,10 +205,8 @@ class NamespaceAdmin:
         return response
 
     async def _collect_usage(self, *, leaders: bool) -> list[NamespaceUsageReport]:
-        """Returns the nodes' reports on all replicas, or only on the shards' leaders if `leaders` is set.
-
-        If a shard that takes part in a split sends no report, all reports are collected again. After
-        `SPLIT_TIMEOUT_NS`, the result is returned without that shard.
+        """Returns the nodes' reports on all replicas, or only on `leaders`. While a shard in a split sends none, it
+        asks again for up to `SPLIT_TIMEOUT_NS`.
         """
         registry = self._node.require_engine().registry
         give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS
@@ -233,9 +221,7 @@ class NamespaceAdmin:
             await asyncio.sleep(POLL_SECONDS)
 
     def _shards(self) -> set[ShardId]:
-        """Returns the shards that own hash slots, and so hold keys of namespaces. A shard that a split has closed is
-        not among them, even before the cluster metadata says so.
-        """
+        """Returns the shards that own slots. A closed parent is left out even before the metadata says so."""
         return set(self._node.require_engine().registry.owners)
 
     def _shards_of(self, number: int) -> set[ShardId]:
@@ -286,9 +272,7 @@ def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]
 
 
 def _idle_policy_note(namespace: Namespace) -> str:
-    """Returns a warning to append to the operator's message if `namespace` has an eviction policy and no limit, and
-    otherwise "".
-    """
+    """Returns a warning to append to a message if `namespace` has an eviction policy and no limit, or else ""."""
     if namespace.eviction is Eviction.NONE or namespace.is_limited():
         return ""
     return "; it has no limit, and evicts nothing until it gets one of bytes or of keys"

@@ -105,9 +105,7 @@ class PeerClient:
         return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
     async def read_metadata(self) -> ClusterMetadata:
-        """Returns the current cluster metadata by a linearizable read of the shard that stores it, which also refreshes
-        this node's copy.
-        """
+        """Returns the current cluster metadata by a linearizable read, which also refreshes this node's copy."""
         return await self.update_metadata(lambda metadata: metadata)
 
     async def identify(self, address: str) -> NodeIdentity:
@@ -131,9 +129,7 @@ class PeerClient:
         return found
 
     async def _identify_at(self, address: str) -> NodeIdentity:
-        """Asks the node at `address` who it is, and turns a refused handshake or a timeout into an error with advice
-        for the operator.
-        """
+        """Asks the node at `address` who it is, and adds advice to the error of a refused handshake or a timeout."""
         try:
             response = await self.call_address(address, IDENTIFY_NODE, None)
         except IdentityMismatch as refusal:
@@ -151,9 +147,7 @@ class PeerClient:
 
 
 async def wait_for_callback(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:
-    """Calls `start` with a callback, waits until that is called, and returns its argument. If the argument is a
-    `RaftCacheError`, it is raised.
-    """
+    """Calls `start` with a callback, and returns what that is called with. A `RaftCacheError` is raised instead."""
     future: asyncio.Future[_Outcome | RaftCacheError] = asyncio.get_running_loop().create_future()
 
     def settle(outcome: _Outcome | RaftCacheError) -> None:

@@ -8,9 +8,7 @@ from raftcache.shard.rpc.declaration import Rpc
 
 
 class NodeAuthState(Struct, kw_only=True):
-    """One node's report for `raftcache auth`: whether it makes clients sign in, and how current its users and roles
-    are.
-    """
+    """Whether a node makes clients sign in, and how current its users and roles are."""
 
     epoch: int
     """The version of the cluster metadata that the node's copy of the users and roles was taken from."""
@@ -23,9 +21,7 @@ class NodeAuthState(Struct, kw_only=True):
     the catalog but still uses the copy; `expired` if that has lasted too long; `missing` if it is lost.
     """
     plain_peer_port: bool
-    """Whether the node's peer port listens beyond loopback without TLS. A node starts like that only with
-    `tls.insecure`.
-    """
+    """Whether the peer port listens beyond loopback without TLS, which needs `tls.insecure`."""
 
 
 AUTH_STATE: Final = Rpc(90, None, NodeAuthState, timeout_ms=1500)

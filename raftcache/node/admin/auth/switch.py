@@ -23,9 +23,7 @@ class AuthSwitch:
         self._updater = updater
 
     async def status(self) -> tuple[ClusterMetadata, list[tuple[NodeMetadata, NodeAuthState | None]]]:
-        """Returns this node's copy of the cluster metadata, and each node with the state of its access control, or with
-        None if it does not respond. It needs no quorum.
-        """
+        """Returns this node's metadata, and each node's state, or None if it is silent. It needs no quorum."""
         metadata = self._node.require_engine().metadata
         states = await self._peers.call_all(metadata.nodes, AUTH_STATE, None)
         return metadata, [(entry, states.get(node)) for node, entry in metadata.nodes.items()]
@@ -72,9 +70,8 @@ class AuthSwitch:
 
 
 async def _check_no_lockout(caller: AdminCaller, enabled: AuthTable) -> None:
-    """Raises `PreconditionFailed` unless the caller's credentials would sign in as an administrator once access control
-    is on. `enabled` holds the users, roles and tokens with the switch on. The check proves that somebody knows an
-    administrator's password.
+    """Raises `PreconditionFailed` unless the caller would be an administrator under the table `enabled`. That proves
+    that somebody knows an administrator's credentials.
     """
     given = caller.login
     login = Login(given.address, user=given.user, secret=given.secret, certificate_names=given.certificate_names)

@@ -16,9 +16,7 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.node import Node
 
 PROPAGATION_TIMEOUT_NS: Final = 3 * NS_PER_SECOND
-"""How long a change of users, roles or tokens waits for responding nodes to receive it. A node that has missed the
-change asks for it within 2 s.
-"""
+"""How long a change waits for responding nodes to receive it. A node that has missed it asks within 2 s."""
 OWN_CHANGES_MAX: Final = 30
 """How often a minute a user who is not an administrator may ask one node to change its own passwords or tokens. Every
 change makes all nodes write their metadata, so no user may cause many.
@@ -31,7 +29,7 @@ class AuthChange:
 
     description: str
     changed: bool
-    """Whether the request has changed a user, role or token. It is False if they already were as requested."""
+    """False if the users, roles and tokens already were as requested."""
     lagging_nodes: list[str]
     """The names of the nodes that have not confirmed that they have the change."""
     warnings: list[str] = field(default_factory=list)
@@ -50,17 +48,11 @@ class AuthTableUpdater:
         """How many changes each user who is no administrator has asked for in the minute `_minute`."""
 
     async def read(self) -> AuthTable:
-        """Returns the cluster's current users, roles and tokens, by a linearizable read of the catalog.
-        Raises: `Unavailable` or `DeadlineExpired`.
-        """
+        """Returns the current table by a linearizable read. Raises: `Unavailable` or `DeadlineExpired`."""
         return (await self._peers.read_metadata()).auth
 
     def admit_own_change(self, caller: AdminCaller) -> None:
-        """Counts a request to change the caller's own passwords or tokens against a rate limit, from which
-        administrators are exempt.
-
-        Raises: `Overloaded` if the caller has already made `OWN_CHANGES_MAX` such requests in this minute.
-        """
+        """Counts a change of the caller's own credentials. Raises: `Overloaded` beyond `OWN_CHANGES_MAX`."""
         if caller.has(Privilege.ADMIN):
             return
         minute = self._node.clock.monotonic_ns() // (60 * NS_PER_SECOND)
@@ -121,9 +113,7 @@ class AuthTableUpdater:
         return AuthChange(description, changed, await self._wait_until_propagated(metadata))
 
     async def _wait_until_propagated(self, metadata: ClusterMetadata) -> list[str]:
-        """Waits until every node that responds has `metadata` or a newer version, or for `PROPAGATION_TIMEOUT_NS`.
-        Returns the names of the nodes that have not confirmed it.
-        """
+        """Waits for the responding nodes to get `metadata`, and returns the names of all that have not confirmed it."""
         give_up_ns = self._node.clock.monotonic_ns() + PROPAGATION_TIMEOUT_NS
         lagging = asked = set(metadata.nodes)
         while True:

@@ -17,9 +17,7 @@ LIFETIME_DEFAULT_MS: Final = 90 * DAY_MS
 LIFETIME_MS_MAX: Final = 3_650 * DAY_MS
 """The longest that any token is valid."""
 OWN_TOKENS_MAX: Final = 64
-"""The number of valid tokens beyond which a user cannot create more itself, so that no user uses up the space for
-users, roles and tokens.
-"""
+"""The most valid tokens that a user may create itself, so that no user fills the `AuthTable`."""
 
 _TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
 _TOKEN: Final = re.compile(TOKEN_PREFIX + rb"[0-9a-f]{12}_[0-9a-f]{64}")
@@ -87,9 +85,7 @@ class TokenAdmin:
         return outcome, token, secret
 
     async def revoke(self, caller: AdminCaller, token_id: str) -> AuthChange:
-        """Revokes the token with this id, if it exists. If a caller who is not an administrator names another user's
-        token, nothing changes, and the outcome says that there is no such token.
-        """
+        """Revokes a token if it exists. Only to an administrator do the tokens of other users appear to exist."""
         if not _TOKEN_ID.fullmatch(token_id):
             raise InvalidRequest(
                 "the id of a token has 12 hexadecimal digits; `raftcache auth token list` shows it",

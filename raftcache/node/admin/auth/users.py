@@ -66,9 +66,7 @@ class UserAdmin:
         revoke: tuple[str, ...],
         certificate_name: str | None,
     ) -> AuthChange:
-        """Takes the roles `revoke` from a user, gives it the roles `grant`, and sets its certificate name unless that
-        is None. An empty `certificate_name` removes it.
-        """
+        """Revokes and grants roles of a user. A `certificate_name` of None keeps the user's own, and "" removes it."""
         check_name("user", name)
 
         def change(table: AuthTable) -> AuthTable:
@@ -159,11 +157,8 @@ def _password_hashes(table: AuthTable, name: str) -> tuple[str, ...]:
 
 
 def _check_hash_is_usable(hashed: str, *, known: tuple[str, ...], current: tuple[str, ...]) -> None:
-    """Raises `Unavailable` if another call has given the user a new password while this call was hashing its own,
-    because the same password could then be stored twice.
-
-    `hashed` is this call's hash, or "". `known` are the user's hashes from before the hashing, and `current` those of
-    now.
+    """Raises `Unavailable` if the user has got a password beyond those `known` before this call hashed its own, because
+    the same password could then be stored twice.
     """
     if hashed and hashed not in current and not set(current) <= set(known):
         raise Unavailable("another call has changed this user's passwords meanwhile; try again")
