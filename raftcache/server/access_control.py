@@ -56,9 +56,7 @@ class NodeSecrets:
         self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the hashes of the admin token and, until the node is in a cluster, of the bootstrap
-        token. From then on, `raftcache init` signs in with the first administrator's password.
-        """
+        """Gives the authorizer the secrets' hashes. In a cluster, a repeated `init` signs in by password instead."""
         if self._node.cluster is not None:
             self._bootstrap_digest = ""
         self._authorizer.set_node_secrets([each for each in (self._admin_digest, self._bootstrap_digest) if each])
@@ -73,13 +71,10 @@ class LoopHashScheduler:
         self._closed = False
 
     def call_later(self, delay_ns: int, callback: Callable[[], None]) -> None:
-        """Calls `callback` on the event loop after `delay_ns` nanoseconds."""
         self._loop.call_later(delay_ns / NS_PER_SECOND, callback)
 
     def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
-        """Runs `work` in the thread, and then calls `done` with its result on the event loop. If `work` fails, as it may
-        without memory, the result is None.
-        """
+        """If `work` fails, as it may without memory, `done` gets None."""
         if not self._closed:
             future = self._loop.run_in_executor(self._thread, work)
             future.add_done_callback(lambda _: done(None if future.exception() else future.result()))
@@ -94,10 +89,7 @@ class AccessControl:
     """The access control of one running node: its `Authorizer`, and the background work that keeps it current."""
 
     def __init__(self, config: Config, node: Node, *, supervised: bool) -> None:
-        """Creates the node's authorizer, password verifier and audit log. Call it before the node's replicas are
-        opened. `supervised` says whether the node is one of several that a supervisor runs on this host. It needs a
-        running event loop.
-        """
+        """It needs a running event loop, and must be built before the node's replicas are opened."""
         clock = node.clock
         self._scheduler = LoopHashScheduler()
         self._audit_output = AuditOutput(config)

@@ -26,10 +26,7 @@ RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
 
 
 class AddressBook:
-    """Persists each peer's last known address, and how far its data directory had come (its process start and log
-    position). They let a restarted node find its peers, and refuse one that runs on an outdated copy of its data
-    directory.
-    """
+    """Lets a restarted node find its peers, and refuse one that runs on a stale copy of its data directory."""
 
     def __init__(self, data: DataDirectory, clock: Clock, run_blocking: RunBlocking) -> None:
         self.incarnations = data.incarnations()
@@ -57,12 +54,10 @@ class AddressBook:
         """The peers whose log position has advanced during the running sync."""
 
     def on_address(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
-        """Records that the peer `node` advertises `address`, and saves the address book if that is new or a peer has
-        restarted.
+        """Records a peer's address, and saves the book if that is new or a peer has restarted.
 
-        The addresses of nodes that are no longer in `members` are dropped, or the book would only grow. Their
-        incarnations (counters that reveal a restored data directory) stay, so that a restored copy of one is refused
-        for good.
+        Addresses outside `members` are dropped, or the book would only grow. Their incarnations stay, so that a
+        restored copy of such a node is refused for good.
         """
         if self.addresses.get(node) == address and self._saved == self._peer_boots():
             return
@@ -72,9 +67,7 @@ class AddressBook:
         self._save()
 
     def on_met(self, node: NodeId) -> None:
-        """Saves `last_seen[node]`, the peer's latest durable log position, so that an older copy of its data directory is
-        refused even after this node restarts.
-        """
+        """Writes `last_seen[node]` to the progress file, at once or after the running sync."""
         if self._syncing:
             self._unwritten.add(node)
         else:
@@ -82,9 +75,7 @@ class AddressBook:
             self._unsynced = True
 
     def tick(self) -> None:
-        """Fsyncs the file with the peers' latest log positions, in a thread, if it has changed and a sync is due. Now
-        and then it also rewrites the whole address book. Call it about ten times a second.
-        """
+        """Syncs the progress file and rewrites the address book when due. Call it about ten times a second."""
         now_ns = self._clock.monotonic_ns()
         if self._unsynced and not self._syncing and now_ns - self._synced_ns >= SYNC_EVERY_NS:
             self._syncing, self._unsynced, self._synced_ns = True, False, now_ns
@@ -93,9 +84,7 @@ class AddressBook:
                 self._save()
 
     def close(self) -> None:
-        """Closes the file with the peers' log positions, and saves the address book unless a save is already
-        running.
-        """
+        """Closes the progress file, and saves the address book unless a save is already running."""
         self._progress.close()
         if not self._saving:
             self._data.save_addresses(self.addresses, self.incarnations, self.last_seen)
@@ -107,9 +96,7 @@ class AddressBook:
             self.on_met(self._unwritten.pop())
 
     def _peer_boots(self) -> list[object]:
-        """Returns the numbers that identify each peer's current process start: its incarnation counter and its random
-        boot id. They are compared with the saved ones, because a change must be saved at once.
-        """
+        """Returns the peers' incarnations and boot ids. A change of them must be saved at once."""
         return [dict(self.incarnations), {node: seen[0] for node, seen in self.last_seen.items()}]
 
     def _save(self) -> None:

@@ -26,9 +26,7 @@ CLOSE_SECONDS = 1.0
 
 
 class JournalFile:
-    """Keeps a node's history of cluster events, such as elections, across restarts. It loads them from `events.log` at
-    the start, and appends new ones to that file from a background thread.
-    """
+    """Loads the journal from `events.log` at the start, and appends new events from a background thread."""
 
     def __init__(self, disk: Disk, directory: str, journal: EventJournal) -> None:
         self._disk = disk
@@ -63,9 +61,7 @@ class JournalFile:
         self._saved = self._journal.lines()
 
     def save(self) -> None:
-        """Appends the events that the file lacks, or rewrites the file if it would grow too large. Raises:
-        `OSError`.
-        """
+        """Appends the new events, or rewrites the file if it would grow too large. Raises: `OSError`."""
         lines = self._journal.lines()
         rows = _encode_rows(lines - self._saved)
         if not rows or self._disk.free_bytes(self._directory) < FREE_BYTES_MIN:
@@ -78,9 +74,7 @@ class JournalFile:
         self._saved = lines
 
     def _run_writer(self) -> None:
-        """Saves new events to the file whenever there are some, with a short pause between saves, until `close`. It
-        runs in the background thread, and ignores I/O errors.
-        """
+        """Saves new events in the background thread, until `close`."""
         while self._due.wait():
             self._due.clear()
             last = self._closing.is_set()

@@ -130,9 +130,8 @@ def build_listeners(
     descriptors_max: int,
     shared: ListenSection | None,
 ) -> tuple[ListenerGroup, ListenerGroup]:
-    """Builds the gateway, which routes client requests to shard leaders, and returns two groups of client listeners on
-    top of it: those on the node's own addresses, and those on the addresses that it shares with the other nodes of its
-    machine. Client connections may use file descriptors below `descriptors_max`.
+    """Builds the gateway, and returns the listeners on the node's own addresses and those on the `shared` ones of its
+    host. Client connections may use file descriptors below `descriptors_max`.
     """
     clock, tracer = node.clock, telemetry.tracer
     trace_limit = TokenBucket(burst=TRACED_REQUESTS_PER_SECOND_MAX, per_second=TRACED_REQUESTS_PER_SECOND_MAX)
@@ -193,9 +192,7 @@ def build_listeners(
 
 
 def build_routes(node: Node, realm: str) -> MetadataRoutes:
-    """Returns the live view of the cluster metadata, slot owners and shard leaders by which client requests are routed.
-    The view is empty until the node belongs to a cluster.
-    """
+    """Returns the gateway's live view of slot owners and leaders. It is empty until the node is in a cluster."""
     nowhere = ClusterMetadata(NO_CLUSTER, 0)
     unowned = nowhere.slot_table()
     return MetadataRoutes(
@@ -211,9 +208,7 @@ def build_routes(node: Node, realm: str) -> MetadataRoutes:
 def build_grpc_server(
     kind: str, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int
 ) -> ProtocolServer:
-    """Returns a gRPC server: grpcio's if `kind` is "grpcio", otherwise the built-in HTTP/2 server. `message_bytes_max`
-    limits one received message.
-    """
+    """Returns grpcio's server or the built-in one. `message_bytes_max` limits one received message."""
     if kind == "grpcio":
         return GrpcioServer(handlers, clients, message_bytes_max=message_bytes_max)
     server = Http2GrpcServer(handlers, clients, message_bytes_max=message_bytes_max)

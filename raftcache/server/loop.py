@@ -18,19 +18,13 @@ from queue import SimpleQueue
 from raftcache.clock import NS_PER_SECOND, Clock
 
 THREADS_MAX = 3
-"""The number of worker threads: one each for the log's sync, the next segment and the scrub, so that none waits for
-another.
-"""
+"""One worker thread each serves the log's sync, the next segment and the scrub, so that none waits for another."""
 HANG_SECONDS_MAX = 10
-"""How long a stopping node waits for a worker thread's disk I/O. Docker kills a stopping container after ten
-seconds.
-"""
+"""How long a stopping node waits for disk I/O. Docker kills a stopping container after ten seconds."""
 
 
 class LoopScheduler:
-    """The production `Scheduler` of a node's replicas: it runs their callbacks on the asyncio event loop, and their
-    blocking work, such as fsyncs, in a few threads. Any exception from them goes to `on_error`.
-    """
+    """The production `Scheduler`. Any exception from a callback or from blocking work goes to `on_error`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None]) -> None:
         self._loop = loop
@@ -42,7 +36,6 @@ class LoopScheduler:
         """One lock for each piece of blocking work, held until that work has ended."""
 
     def call_soon(self, function: Callable[[], None]) -> None:
-        """Runs `function` in the next iteration of the event loop."""
         self._loop.call_soon(self.run_guarded, function)
 
     def run_guarded(self, function: Callable[[], None]) -> None:
@@ -53,7 +46,6 @@ class LoopScheduler:
             self._on_error(error)
 
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """Runs `work` in a worker thread, then `done` on the loop."""
         ended = threading.Lock()
         ended.acquire()
         self._running.add(ended)
@@ -63,9 +55,7 @@ class LoopScheduler:
             self._threads[-1].start()
 
     def _work(self) -> None:
-        """Runs queued blocking work in a worker thread, and posts each completion callback to the event loop, until
-        `close`.
-        """
+        """Runs queued work in a worker thread, and posts its callbacks to the event loop, until `close`."""
         while (job := self._queue.get()) is not None:
             work, done, ended = job
             try:
@@ -77,9 +67,7 @@ class LoopScheduler:
             del job, work, done  # They may hold a whole batch.
 
     def _finish(self, done: Callable[[], None], ended: threading.Lock) -> None:
-        """Runs `done` on the event loop after a worker thread has finished its work, and forgets `ended`, the lock by
-        which a shutdown would have waited for that work.
-        """
+        """Runs `done` on the event loop after a worker thread has finished its work."""
         self._running.discard(ended)
         self.run_guarded(done)
 
@@ -100,9 +88,7 @@ class LoopScheduler:
 
 
 class Ticker:
-    """Calls `tick` on the event loop every `interval_ns`. Ticks that were missed during a pause are skipped, not made
-    up.
-    """
+    """Calls `tick` on the event loop every `interval_ns`, and skips the ticks that a pause has missed."""
 
     def __init__(self, clock: Clock, interval_ns: int, tick: Callable[[], None]) -> None:
         self._clock = clock
@@ -131,6 +117,5 @@ class Ticker:
         self._handle = asyncio.get_running_loop().call_later(delay, self._run)
 
     def _run(self) -> None:
-        """Schedules the next tick, and then calls the `tick` callback."""
         self._arm()
         self._tick()

@@ -16,9 +16,7 @@ from raftcache.transport.outbound import LinkState
 
 
 def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
-    """Returns the current gauges and counters of a node, its replicas, namespaces and peers. Before the node belongs to
-    a cluster, only the free disk space is set.
-    """
+    """Returns the node's current gauges and counters. Outside a cluster, only the free disk space is set."""
     engine = node.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
@@ -69,9 +67,6 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
 
 
 def _sample_replica(replica: Replica) -> ShardSample:
-    """Returns a replica's current metrics for a Prometheus scrape: its role, term, indexes, elections, proposals,
-    follower lag and size.
-    """
     raft = replica.raft
     lags = [raft.last_index - raft.progress[peer].match for peer in raft.configuration.voters if peer in raft.progress]
     role = ROLE_NAMES[raft.role]
@@ -106,9 +101,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
 
 
 def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, NamespaceSample]:
-    """Returns by name each namespace's quota, its size in the shards that this node leads, and the hits, misses,
-    evictions and expirations that this node has counted.
-    """
+    """Returns each namespace's sample by name. Its size covers only the shards that this node leads."""
     led = [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]
     samples = {}
     for name, namespace in engine.metadata.namespaces.by_name.items():
@@ -127,7 +120,6 @@ def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, 
 
 
 def _sample_peers(network: PeerNetwork) -> list[PeerSample]:
-    """Returns the connection state, round-trip time, queue size and traffic of each peer, for a Prometheus scrape."""
     return [
         PeerSample(
             peer=str(status.node),

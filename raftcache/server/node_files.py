@@ -42,9 +42,7 @@ syncs cost more than the bytes.
 
 
 class DiskNodeFiles:
-    """Implements `NodeFiles` on an open data directory. It stores the node's cluster membership, its copy of the
-    cluster metadata, and the metadata that an unfinished `init` has planned, and opens its write-ahead log.
-    """
+    """Implements `NodeFiles` on an open data directory."""
 
     def __init__(
         self, disk: Disk, data: DataDirectory, wal_config: WalConfig, fatal: Callable[[str], NoReturn]
@@ -55,27 +53,19 @@ class DiskNodeFiles:
         self._wal_config = wal_config
         self._fatal = fatal
         self._base: ClusterMetadata | None = None
-        """The metadata that this process last wrote whole, if it is large enough for later changes to be saved as
-        patches.
-        """
+        """The metadata that this process last wrote whole, if it is large enough to be worth patching."""
 
     @property
     def cluster(self) -> ClusterId | None:
-        """The id of the cluster that this node belongs to; None before init or join."""
         cluster = self._data.identity.cluster
         return None if cluster == NO_CLUSTER else cluster
 
     @property
     def boot_ids(self) -> BootHistory:
-        """The history of process starts on this data directory, each with a random id, by which peers tell the
-        directory from an outdated copy.
-        """
         return self._data.boot_ids
 
     def load_metadata(self) -> ClusterMetadata | None:
-        """Returns this node's saved copy of the cluster metadata, including the later changes in the patch file, or
-        None if there is none. Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Returns the saved metadata with its patch applied, or None. Raises: `Corruption`, `UnsupportedVersion`."""
         base, path = self._load(METADATA_FILE), f"{self._data.path}/{PATCH_FILE}"
         if base is None or not self._disk.exists(path):
             return base
@@ -85,9 +75,7 @@ class DiskNodeFiles:
         return metadata
 
     def save_metadata(self, metadata: ClusterMetadata) -> bool:
-        """Durably saves the cluster metadata, either whole or as a patch file with the changes since the last whole
-        save. Returns False if the disk is full.
-        """
+        """Durably saves the metadata, whole or as a patch. Returns False if the disk is full."""
         if self._base is not None:
             patch = patch_between(self._base, metadata)
             if len(patch) <= PATCH_BYTES_MAX:
@@ -103,18 +91,11 @@ class DiskNodeFiles:
         return True
 
     def load_plan(self) -> ClusterMetadata | None:
-        """Returns the cluster metadata that an earlier `init` on this node planned, or None. Raises: `Corruption`,
-        `UnsupportedVersion`.
-        """
+        """Returns the saved plan, or None. Raises: `Corruption`, `UnsupportedVersion`."""
         return self._load(PLAN_FILE)
 
     def save_plan(self, plan: ClusterMetadata) -> bool:
-        """Durably saves the metadata of the cluster that `init` is about to create, so that a retry continues with the
-        same plan. Returns False if the disk is full.
-
-        Raises: `PreconditionFailed` while the data directory holds quarantined data (files of an earlier node that were
-        set aside).
-        """
+        """Also raises `PreconditionFailed` while the directory holds the quarantined files of an earlier node."""
         # A script that runs `init` at every start would turn the loss of a cluster into an empty one that looks healthy.
         if kept := quarantine.list_quarantined(self._disk, self._data.path):
             raise PreconditionFailed(
@@ -133,8 +114,8 @@ class DiskNodeFiles:
         return metadata
 
     def _save(self, name: str, epoch: int, document: bytes) -> bool:
-        """Atomically writes the encoded cluster metadata `document` to the file `name`, behind a line with its `epoch`
-        (version number) and checksum. Returns False if the disk is full; any other I/O error ends the process.
+        """Writes `document` behind a line with its epoch and checksum. Returns False if the disk is full; any other I/O
+        error ends the process.
         """
         path = f"{self._data.path}/{name}"
         try:
@@ -147,19 +128,13 @@ class DiskNodeFiles:
         return True
 
     def join_cluster(self, cluster: ClusterId) -> None:
-        """Durably records that this node is a member of `cluster`."""
         self._data.set_cluster(cluster)
 
     def require_level(self, level: int) -> None:
-        """Durably records the cluster's feature level (the version of the formats in use), so that older releases which
-        do not know it refuse this data directory. Raises: `StorageFull`.
-        """
         self._data.require_level(level)
 
     def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
-        """Opens the node's write-ahead log. With `fresh`, it first deletes any existing log and replica state. Raises:
-        what `Wal.open` raises.
-        """
+        """With `fresh`, any existing log and replica state are deleted first. Raises: what `Wal.open` raises."""
         if not fresh:
             wal = self._data.open_log(self._wal_config, fatal=self._fatal)
             # Delete what a crash left of removed replicas. If that fails, the next start tries again.
@@ -186,9 +161,8 @@ class DiskNodeFiles:
 
 
 def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
-    """Returns whether the cluster could replace this node: the other voters of the catalog (the Raft group that holds
-    the cluster metadata) form a majority, or the metadata is unreadable. If not, starting over as an empty node would
-    make a transient disk fault permanent.
+    """Returns whether the catalog has a majority without this node, or the metadata is unreadable. If not, starting
+    over as an empty node would make a transient disk fault permanent.
     """
     try:
         voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()
@@ -198,9 +172,7 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
 
 
 def was_closed_before_quarantine(disk: Disk, home: str) -> bool:
-    """Returns whether the data directory `home` holds set-aside (quarantined) files of an earlier node whose cluster
-    had access control on. It also returns True if those files are unreadable.
-    """
+    """Returns whether `home` has quarantined files that are unreadable, or whose cluster had access control on."""
     try:
         return any(read_metadata(disk, path).auth.enabled for path in quarantine.list_quarantined(disk, home))
     except (Corruption, UnsupportedVersion, OSError):
@@ -208,26 +180,20 @@ def was_closed_before_quarantine(disk: Disk, home: str) -> bool:
 
 
 def read_metadata(disk: Disk, home: str) -> ClusterMetadata:
-    """Reads the cluster metadata that is saved in the data directory `home`. Raises: `Corruption`,
-    `UnsupportedVersion`, `FileNotFoundError`.
-    """
+    """Reads the metadata saved in `home`. Raises: `Corruption`, `UnsupportedVersion`, `FileNotFoundError`."""
     whole, patch = f"{home}/{METADATA_FILE}", f"{home}/{PATCH_FILE}"
     base = decode_metadata(read_file(disk, whole), whole)
     return _with_patch(base, read_file(disk, patch), patch) if disk.exists(patch) else base
 
 
 def decode_metadata(content: bytes, path: str) -> ClusterMetadata:
-    """Verifies and decodes the content of a file with cluster metadata, either current or planned by `init`. `path` is
-    for error messages. Raises: `Corruption`, `UnsupportedVersion`.
-    """
+    """Verifies and decodes the content of a metadata or plan file. Raises: `Corruption`, `UnsupportedVersion`."""
     with _translate_decode_errors(path):
         return ClusterMetadata.decode(*_verify_checksum(content))
 
 
 def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMetadata:
-    """Returns the cluster metadata `base` with the later changes from a patch file's `content` applied, or `base`
-    itself if the patch was made for another version (epoch) of it.
-    """
+    """Returns `base` with a patch file's `content` applied, unless that was made for another epoch."""
     with _translate_decode_errors(path):
         document, epoch = _verify_checksum(content)
         base_epoch, _, patch = document.partition(b"\n")
@@ -235,9 +201,7 @@ def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMeta
 
 
 def _verify_checksum(content: bytes) -> tuple[bytes, int]:
-    """Verifies the checksum in the first line of a cluster metadata file, and returns the document and its epoch
-    (version number). Raises: `ValueError`.
-    """
+    """Returns the document and the epoch in a file's `content`. Raises: `ValueError` for a wrong checksum."""
     head, _, document = content.partition(b"\n")
     # The error of `int` would quote a damaged line, which may hold hashes of passwords.
     found = re.fullmatch(rb"(\d{1,20}) ([0-9a-f]{8})", head)
@@ -256,7 +220,4 @@ def _translate_decode_errors(path: str) -> Iterator[None]:
 
 
 def _checksum(epoch: int, document: bytes) -> int:
-    """Returns the CRC-32C that protects a cluster metadata file. It covers the `document` and its `epoch` (version
-    number).
-    """
     return crc32c(b"%d\n" % epoch + document)

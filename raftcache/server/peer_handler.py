@@ -31,9 +31,7 @@ of its data directory.
 
 
 class NodePeerHandler:
-    """Implements the transport's `PeerHandler`: it passes Raft messages, RPCs and snapshots from peers to the node, and
-    keeps the address book up to date.
-    """
+    """Implements the transport's `PeerHandler` for a node, and keeps the address book up to date."""
 
     def __init__(
         self, data: DataDirectory, *, clock: Clock, run_blocking: RunBlocking, fatal: Callable[[str], NoReturn]
@@ -78,9 +76,7 @@ class NodePeerHandler:
             engine.on_messages(from_node, messages)
 
     def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
-        """Passes a peer's request for the RPC with the number `rpc_number` to the node, which answers through `respond`.
-        While the node is starting, the answer is `Unavailable`.
-        """
+        """Passes an RPC to the node, or responds with `Unavailable` while the node is starting."""
         if self.node is None:
             # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
             respond(Unavailable("this node is starting"))
@@ -90,9 +86,7 @@ class NodePeerHandler:
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
     ) -> IncomingSnapshot:
-        """Begins to receive a snapshot from a peer, and returns the object that takes its bytes. Raises:
-        `RaftCacheError` if the snapshot is not wanted.
-        """
+        """Returns the receiver of a snapshot's bytes. Raises: `RaftCacheError` if the snapshot is not wanted."""
         engine = self._engine
         if engine is None:
             raise NotInCluster("this node does not belong to a cluster yet")
@@ -107,21 +101,14 @@ class NodePeerHandler:
         self.book.on_address(node, format_address(address), members)
 
     def on_durable_position(self, node: NodeId) -> None:
-        """Saves how far the peer `node` has just reported its log to be on disk, so that an older copy of its data
-        directory is refused later.
-        """
         self.book.on_met(node)
 
     def on_housekeeping(self) -> None:
-        """Periodically lets the address book fsync what it has recorded about the peers."""
         self.book.tick()
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
-        """Handles the report of the peer `by` that this node runs on an outdated copy of its data directory, because
-        the peer has seen it further along in the process start `boot_id`. It marks the directory as a copy and ends the
-        process, before the node can vote or acknowledge anything more.
-
-        The report is ignored if this node has been working with a majority: then the peer is the copy.
+        """Marks the data directory as stale and ends the process, before it can vote or acknowledge anything more. The
+        report is ignored if this node has been working with a majority: then the peer `by` is the copy.
         """
         boot_ids = self._data.boot_ids
         if boot_id in boot_ids.disowned:
@@ -136,12 +123,10 @@ class NodePeerHandler:
         self._fatal(reason)
 
     def _has_worked_with_majority(self, but: NodeId, least_ns: int) -> bool:
-        """Returns whether this node and the peers that have been connected for `least_ns`, except `but`, form a
-        majority of the cluster.
+        """Returns whether this node and the peers connected for `least_ns`, except `but`, form a majority.
 
-        If so, this node ignores it when `but` says that it runs on an outdated copy of its data directory. A cloned
-        node that ran elsewhere and takes a dead node's place has seen the other clones, and would otherwise make all
-        healthy nodes exit.
+        A cloned node that ran elsewhere and takes a dead node's place has seen the other clones. Without this check it
+        would make all healthy nodes exit.
         """
         local = self.node
         if local is None or local.engine is None:
@@ -183,18 +168,14 @@ class NodePeerHandler:
             self.book.addresses[node] = format_address(address)
 
     def on_disconnected(self, node: NodeId) -> None:
-        """Notes that the peer `node` is no longer connected, and tells the local replicas that Raft messages to it may
-        have been lost.
-        """
         self._connected_ns.pop(node, None)
         self._on_messages_lost(node)
 
     def on_dropped(self, node: NodeId) -> None:
-        """Tells the local replicas that Raft messages to `node` were dropped instead of sent."""
         self._on_messages_lost(node)
 
     def _on_messages_lost(self, node: NodeId) -> None:
-        """Tells the engine, which runs this node's replicas, that Raft messages to `node` may have been lost."""
+        """Tells the engine that Raft messages to `node` may have been lost."""
         engine = self._engine
         if engine is not None:
             engine.on_disconnected(node)

@@ -128,9 +128,8 @@ class NodeProcess:
         hosted: HostedNode | None = None,
         on_ready: Callable[[ListenAddresses], None] = lambda addresses: None,
     ) -> None:
-        """Prepares a node without starting it: fits its buffers to the memory, raises the limit on open files, and
-        loads its certificates. `hosted` gives its position if it is one of several nodes on its machine. `on_ready` is
-        called with its addresses once it listens.
+        """Increases the limit on open files and loads the certificates, without starting the node. `hosted` is given if
+        it is one of several nodes on its host. `on_ready` gets its addresses once it listens.
         """
         require_assertions()
         self._hosted = hosted
@@ -171,9 +170,7 @@ class NodeProcess:
             await self._run()
 
     async def _run(self) -> None:
-        """Locks the data directory and serves from it. Raises: `_LogLost` if recovery finds damage and the cluster can
-        replace this node.
-        """
+        """Locks the data directory and serves. Raises: `_LogLost` if it is damaged and the node is replaceable."""
         config = self._config
         data = DataDirectory.open(
             self._disk,
@@ -198,9 +195,7 @@ class NodeProcess:
             data.close()
 
     async def _serve(self, data: DataDirectory) -> None:
-        """Builds telemetry, the peer network and the node on an open data directory, serves until the node stops, and
-        closes them.
-        """
+        """Builds telemetry, the peer network and the node, serves until the node stops, and closes them."""
         config, clock = self._config, self._clock
         name = config.node.name or socket.gethostname()
         telemetry = open_telemetry(config, clock, data.identity.node, name)
@@ -265,9 +260,7 @@ class NodeProcess:
         )
 
     def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
-        """Returns this node's entry for the cluster metadata: name, addresses and labels. `peer` is the bound peer
-        address, which has the real port even if the setting says 0.
-        """
+        """Returns this node's entry. `peer` is the bound address, with the real port even if the setting says 0."""
         listen, labels = self._config.listen, self._config.node
         return NodeMetadata(
             node,
@@ -289,9 +282,7 @@ class NodeProcess:
         scheduler: LoopScheduler,
         telemetry: NodeTelemetry,
     ) -> Node:
-        """Builds the `Node` from its settings, storage, peer network and telemetry, and sets up the RPC for `raftcache
-        doctor` and the copying of events to other nodes. `entry` is this node's record for the cluster metadata.
-        """
+        """Builds the `Node`, with its diagnostic RPCs, event replication and access control."""
         config = self._config
         loop = asyncio.get_running_loop()
 
@@ -343,10 +334,7 @@ class NodeProcess:
         return node
 
     def _findings(self, telemetry: NodeTelemetry) -> ProcessFindings:
-        """Returns the problems and notices that this process adds to `raftcache status`, with their codes and start
-        times: expiring certificates, users and roles that may be out of date, and set-aside (quarantined) files of an
-        earlier node.
-        """
+        """Returns the problems and notices that this process adds to `raftcache status`."""
         certificates = self._certificates.notices()
         problems = dict.fromkeys(certificates["problems"], "certificate_expired") | self._access.sync.problems()
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
@@ -357,9 +345,7 @@ class NodeProcess:
         return ProcessFindings(problems, notices, since)
 
     async def _copy_events(self) -> None:
-        """Sends this node's new events, such as elections, to other nodes once a second until the node stops, so that
-        `raftcache events` still shows them when it is gone.
-        """
+        """Ticks the event replicator once a second, until the node stops."""
         while not self._stopping.is_set():
             self._event_replicator.tick()
             with contextlib.suppress(TimeoutError):
@@ -369,9 +355,7 @@ class NodeProcess:
     async def _serve_cluster(
         self, node: Node, network: PeerNetwork, peer: tuple[str, int], telemetry: NodeTelemetry
     ) -> None:
-        """Opens the admin port, recovers the node, starts its timers and client listeners, and serves until it has shut
-        down.
-        """
+        """Opens the admin port, recovers the node, starts its timers and listeners, and serves until it stops."""
         config, clock = self._config, self._clock
         metrics, observer = telemetry.metrics, telemetry.observer
         metrics.registry.register(
@@ -444,9 +428,7 @@ class NodeProcess:
             await admin.stop()
 
     async def _open_admin_port(self, node: Node, telemetry: NodeTelemetry) -> tuple[AdminHttpServer, tuple[str, int]]:
-        """Starts to listen on the admin port, and for the supervisor if there is one. Returns the server and its bound
-        address. Raises: `ConfigError`.
-        """
+        """Starts the admin server, and returns it with its bound address. Raises: `ConfigError`."""
 
         def load() -> HttpApplication:
             from raftcache.server.http.node_pages import node_application  # Imported late: it imports aiohttp.
@@ -466,9 +448,7 @@ class NodeProcess:
         return admin, address
 
     def _sample(self, node: Node, network: PeerNetwork, telemetry: NodeTelemetry) -> NodeSample:
-        """Returns the node's current metrics for a Prometheus scrape, including memory, lost log lines and certificate
-        expiry.
-        """
+        """Returns the current metrics of the node and its process for a Prometheus scrape."""
         sample = sample_node(node, network, self._disk.free_bytes(self._config.node.data_dir))
         sample.memory_limit_bytes, sample.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
         sample.log_lines_lost = telemetry.log.lost
@@ -488,8 +468,8 @@ class NodeProcess:
             each.reload_tls(self._certificates.ports)
 
     async def _update_shared_listeners(self, node: Node, shared: ListenerGroup) -> None:
-        """Starts or stops listening on the client ports that all nodes of this machine share. A node listens there only
-        while it is a cluster member, because otherwise it would refuse its share of the clients.
+        """Listens on the host's shared ports only while the node is a member or awaits `init`, because otherwise it
+        would refuse its share of the clients.
         """
         wanted = self._serves_init if node.engine is None else not node.not_member_reason()
         if wanted and not shared.open:
@@ -498,9 +478,7 @@ class NodeProcess:
             await shared.stop(LISTENER_GRACE_SECONDS)
 
     async def _serve_until_stopped(self, node: Node, health: HealthService, shared: ListenerGroup) -> None:
-        """Keeps the gRPC health status, and the listeners on the ports that this machine's nodes share, up to date
-        until the node is told to stop.
-        """
+        """Keeps the gRPC health status and the shared listeners up to date, until the node is told to stop."""
         while not self._stopping.is_set():
             checks = readiness_checks(node, draining=self._draining, users=self._access.authorizer.state)
             health.set(serving=is_serving(checks), ready=all(check.ok for check in checks))
@@ -519,9 +497,7 @@ class NodeProcess:
         *,
         shared: ListenerGroup,
     ) -> None:
-        """Drains the node: leaves the shared ports, transfers its leaderships while everything still works, and then
-        stops its listeners. The caller closes the rest.
-        """
+        """Leaves the shared ports, transfers the leaderships, and stops the listeners. The caller closes the rest."""
         self._draining = True
         observer.event("node_draining")
         await shared.stop(LISTENER_GRACE_SECONDS)
@@ -540,9 +516,7 @@ class NodeProcess:
 
 
 def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryObserver) -> None:
-    """Logs the damaged files that were found when the data directory was opened, and whether it started over as a new
-    node.
-    """
+    """Logs the damage that opening the data directory has found, and whether it started over as a new node."""
     for path in data.damaged:
         observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
     if data.quarantine_reason:

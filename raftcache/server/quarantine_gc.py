@@ -21,9 +21,7 @@ POLL_SECONDS = 1.0
 
 
 class QuarantineGc:
-    """Deletes quarantined files once the cluster has replaced the node that they belonged to. A node that has lost
-    votes or writes sets its files aside in this way, and starts over with a new id.
-    """
+    """Deletes quarantined files once the cluster has replaced the node that they belonged to."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
@@ -31,19 +29,14 @@ class QuarantineGc:
         self._quarantined = quarantine.list_quarantined(disk, path)
 
     def notices(self) -> list[str]:
-        """Returns a notice for `raftcache status` about each quarantined directory, which keeps the files of an earlier
-        node that had to start over.
-        """
+        """Returns a notice for `raftcache status` about each quarantined directory."""
         return [
             f"{path} keeps the data of an earlier node (see `raftcache help data-directories`)"
             for path in self._quarantined
         ]
 
     async def run(self, node: Node, stopping: asyncio.Event) -> None:
-        """Checks once a second whether the cluster has replaced the earlier nodes whose files were set aside
-        (quarantined) in this data directory, and then deletes those files. Returns when none are left, or the node
-        stops.
-        """
+        """Runs `discard_replaced` once a second, until no quarantined data is left or the node stops."""
         while self._quarantined and not stopping.is_set():
             if node.engine is not None:
                 await asyncio.to_thread(self.discard_replaced, node.engine.metadata, node.node)
@@ -52,9 +45,8 @@ class QuarantineGc:
                     await stopping.wait()
 
     def discard_replaced(self, metadata: ClusterMetadata, node: NodeId) -> None:
-        """Deletes each quarantined directory (the set-aside files of an earlier node) whose node has left the cluster,
-        provided that its successor `node` is a member. It blocks on disk I/O. Data whose identity is unreadable is left
-        to an operator.
+        """Deletes the quarantined data of the nodes that `node` has replaced. It blocks on disk I/O. Data whose
+        identity is unreadable is left to an operator.
         """
         for path in self._quarantined:
             with suppress(OSError, RaftCacheError):

@@ -55,7 +55,7 @@ def wal_config(config: Config) -> WalConfig:
 
 
 def engine_settings(config: Config) -> EngineSettings:
-    """Returns the settings of the engine, which runs the node's replicas. `config` must come from `fit_to_memory`."""
+    """Returns the settings of the engine. `config` must come from `fit_to_memory`."""
     limits = config.limits
     return EngineSettings(
         config.raft,

@@ -56,17 +56,15 @@ SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
-    """Returns the delay before the next restart of a node: twice the last one, within bounds, or the minimum if the
-    node had served steadily.
-    """
+    """Returns the delay before a node's next restart, which doubles unless the node has served steadily."""
     if served_seconds >= STEADY_SECONDS:
         return BACKOFF_SECONDS_MIN
     return min(max(2 * last_seconds, BACKOFF_SECONDS_MIN), BACKOFF_SECONDS_MAX)
 
 
 def follow_supervisor(stop: Callable[[], None]) -> None:
-    """Ties a node's process to its supervisor, the parent process that runs all nodes of the machine: reports that the
-    node listens, calls `stop` when the supervisor exits, and lets SIGALRM kill the process if its event loop stalls.
+    """Tells the supervisor that this node listens, calls `stop` when the supervisor exits, and lets SIGALRM kill this
+    process if its event loop stalls.
     """
     loop = asyncio.get_running_loop()
 
@@ -91,9 +89,7 @@ class _SupervisedNode:
     number: int
     name: str
     pid: int | None = None
-    """The pid of the node's process. Invariant: it is set only until the process is reaped, so a signal never hits
-    another process.
-    """
+    """Invariant: it is set only until the process is reaped, so a signal never hits another process."""
     listening_since_ns: int | None = None
     socket_address: bytes = b""
     """The address of the Unix socket on which the node's process serves its supervisor."""
@@ -105,16 +101,13 @@ class _SupervisedNode:
 
 
 class Supervisor:
-    """Starts one child process for each node of a host, restarts those that exit, forwards signals to them, and serves
-    the host's admin port.
-    """
+    """Keeps the processes of a host's nodes running, forwards signals to them, and serves the host's admin port."""
 
     def __init__(
         self, config: Config, command: Sequence[str], on_ready: Callable[[dict[str, tuple[str, int]]], None]
     ) -> None:
-        """Prepares to run one child process for each node of this machine, without starting any. `config` holds the
-        machine's settings from `plan_host`. `command` runs a node when its number is appended. `on_ready` gets the
-        machine's addresses once the nodes have started.
+        """`config` comes from `plan_host`. `command` runs a node when its number is appended. `on_ready` gets the
+        host's addresses once the nodes have started.
         """
         self._config = config
         self._command = command
@@ -164,9 +157,7 @@ class Supervisor:
         return started and all(node.status in (0, -signal.SIGTERM, -signal.SIGINT) for node in self._nodes)
 
     def _new_admin_token(self) -> str:
-        """Writes the token that signs in as an administrator at every node of this host, and returns its hash, or "" if
-        it cannot be written.
-        """
+        """Writes the admin token for all nodes of this host, and returns its hash, or "" if that fails."""
         try:
             return write_admin_token(self._config.node.data_dir)
         except OSError as error:
@@ -189,9 +180,7 @@ class Supervisor:
         self._signal_all(signal.SIGHUP)
 
     def _listening_nodes(self) -> dict[str, bytes]:
-        """Returns the child nodes that have started and are listening on their ports: the address of the socket on which
-        each serves its supervisor, by its name.
-        """
+        """Returns the address of the private socket of each listening node, by name."""
         return {node.name: node.socket_address for node in self._nodes if node.listening_since_ns is not None}
 
     async def _wait_for_starts(self) -> None:
@@ -208,9 +197,7 @@ class Supervisor:
                 return
 
     async def _announce(self) -> bool:
-        """Waits for the nodes to start, and then reports readiness to systemd and `on_ready`. Returns False if no node
-        has started.
-        """
+        """Waits for the nodes to start, and tells systemd and `on_ready`. Returns False if none has started."""
         await self._wait_for_starts()
         started = len(self._listening_nodes())
         if self._stopping.is_set():
@@ -225,9 +212,7 @@ class Supervisor:
         return True
 
     async def _keep_running(self, node: _SupervisedNode, lifeline: int) -> None:
-        """Runs a node's process, and restarts it with backoff until the supervisor stops. `lifeline` is the pipe that
-        becomes its standard input, and whose end tells it that the supervisor has exited.
-        """
+        """Runs and restarts a node until the supervisor stops. The pipe `lifeline` becomes its standard input."""
         pause_seconds = 0.0
         while not self._stopping.is_set():
             try:
@@ -271,9 +256,7 @@ class Supervisor:
             os.close(theirs)
 
     def _spawn(self, number: int, descriptors: Mapping[int, int]) -> int:
-        """Starts the child process of node `number`, and returns its pid. `descriptors` maps each file descriptor that
-        the child gets to the supervisor's descriptor of that file.
-        """
+        """Starts node `number`, and returns its pid. `descriptors` maps the child's descriptors to this process's."""
         streams = [
             *((os.POSIX_SPAWN_DUP2, ours, theirs) for theirs, ours in descriptors.items()),
             (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
@@ -283,9 +266,7 @@ class Supervisor:
         return os.posix_spawn(command[0], command, self._environment, file_actions=streams, setsigmask=[signal.SIGHUP])
 
     def _reap_children(self) -> None:
-        """Collects the exit status of every child process that has ended, and wakes the task that waits for that
-        node.
-        """
+        """Reaps every child that has ended, and wakes the task that waits for its node."""
         with suppress(ChildProcessError):
             while (child := os.waitpid(-1, os.WNOHANG))[0]:
                 for node in self._nodes:

@@ -37,9 +37,7 @@ TRIAL_SYNCS = 9
 
 
 class FactsCollector:
-    """Collects a node's version, settings, disk, memory, file limits and certificate expiry as `NodeFacts`, for
-    `raftcache doctor`.
-    """
+    """Collects the `NodeFacts` of this process and its host."""
 
     def __init__(self, config: Config, clock: Clock, memory: MemoryMonitor, certificates: CertificateReloader) -> None:
         self._config = config
@@ -48,10 +46,7 @@ class FactsCollector:
         self._certificates = certificates
 
     def on_request(self, node: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
-        """Serves the RPC with which `raftcache doctor` examines this node: returns its version, settings, disk, memory
-        and limits, and its metrics if `with_metrics` is set. It writes nothing to disk; the fsync time comes from the
-        log writer. Raises: `Unavailable`.
-        """
+        """Serves `EXAMINE_NODE` without writing to disk. Raises: `Unavailable`."""
         engine = node.require_engine()
         try:
             facts = self._collect(Path(self._config.node.data_dir).resolve())
@@ -63,9 +58,8 @@ class FactsCollector:
         return NodeExamination(facts, metrics().decode() if with_metrics else "")
 
     def collect_before_start(self) -> NodeFacts:
-        """Returns the version, settings, disk, memory and limits that `raftcache doctor` checks, for a machine on which
-        no node runs yet. It times a few fsyncs of a temporary file in the data directory or its parent. Raises:
-        `OSError`.
+        """Returns the facts while no node runs. It times a few fsyncs of a temporary file in the data directory or its
+        parent. Raises: `OSError`.
         """
         directory = Path(self._config.node.data_dir).resolve()
         if not directory.exists():
@@ -81,9 +75,7 @@ class FactsCollector:
         return facts
 
     def _collect(self, directory: Path) -> NodeFacts:
-        """Returns what `raftcache doctor` checks about this process: versions, clock, settings, open files, memory,
-        certificate expiry, and the disk that holds `directory`.
-        """
+        """Returns the facts about this process, and about the disk that holds `directory`."""
         usage, notices = shutil.disk_usage(directory), self._certificates.notices()
         listen = self._config.listen
         return NodeFacts(

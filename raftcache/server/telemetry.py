@@ -55,9 +55,7 @@ class NodeTelemetry:
 
 
 def open_telemetry(config: Config, clock: Clock, node: NodeId, name: str) -> NodeTelemetry:
-    """Creates a node's telemetry from its settings, and loads its saved events. Every log line and span carries the
-    node's id and name.
-    """
+    """Creates a node's telemetry, and loads its saved events. Log lines and spans carry its id and name."""
     fields = {"node_id": str(node), "node": name}
     log = EventLogger(
         stream=StandardError(),

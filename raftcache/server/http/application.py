@@ -54,7 +54,6 @@ class AdminApplication:
         )
 
     async def start(self) -> Callable[[], asyncio.Protocol]:
-        """Prepares to serve, and returns a function that creates aiohttp's protocol for one connection."""
         await self._runner.setup()
         assert self._runner.server is not None, "the runner is set up"
         return self._runner.server
@@ -110,16 +109,10 @@ def _is_not_about_malformed_request(record: logging.LogRecord) -> bool:
 
 
 class _ResponseReporter(AbstractAccessLogger):
-    """An aiohttp access logger that logs nothing, and instead tells the `HttpConnection` that a response has been
-    written, so that it can start on its next request.
-
-    A middleware could not do this: aiohttp sends some error responses without running middlewares, but calls the access
-    logger after every response.
+    """An access logger that only tells the `HttpConnection` that a response has been written. A middleware could not do
+    this, because aiohttp sends some error responses without running middlewares.
     """
 
     def log(self, request: web.BaseRequest, response: web.StreamResponse, time: float) -> None:
-        """Tells the connection of `request`, unless it has closed, that the response is written and whether to keep it
-        open.
-        """
         if request.transport is not None and not request.transport.is_closing():
             connection_of(request).on_response_sent(keep_alive=bool(response.keep_alive))

@@ -36,7 +36,6 @@ class ConsoleSessions:
         """The sessions, oldest first, by the hash of their id. So the time of a lookup reveals nothing of an id."""
 
     def __len__(self) -> int:
-        """Returns the number of sessions that are stored."""
         return len(self._sessions)
 
     def open(self, user: str, login: Login) -> str:

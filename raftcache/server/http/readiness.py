@@ -10,9 +10,7 @@ from raftcache.telemetry.events import redact_keys
 
 @dataclass(frozen=True, slots=True)
 class ReadinessCheck:
-    """One condition of a node's readiness, and whether it holds. `detail` says what is missing, or gives the current
-    state.
-    """
+    """One condition of a node's readiness. `detail` says what is missing, or gives the current state."""
 
     name: str
     ok: bool

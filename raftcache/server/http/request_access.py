@@ -37,9 +37,7 @@ _LOGIN = web.RequestKey("login", Login)
 
 
 class RequestAccess:
-    """The access control of a node's admin port: a middleware that admits or refuses each request, and the handlers
-    with which people sign in to the console and out of it.
-    """
+    """The middleware that admits requests to the admin port, and the handlers for signing in and out."""
 
     def __init__(self, authorizer: Authorizer, clock: Clock, node: NodeId) -> None:
         self.public: set[web.AbstractResource | None] = set()
@@ -92,9 +90,7 @@ class RequestAccess:
     # --- The console's sessions ---
 
     async def show_session(self, request: web.Request) -> web.Response:
-        """Responds with the name of the caller's user, null while access control is off, and with whether the caller
-        has a session that it could end.
-        """
+        """Responds with the caller's user, or null without access control, and whether it has a console session."""
         user = self._authorizer.user_name(request[_LOGIN]) if self._authorizer.enabled else None
         return web.json_response({"user": user, "session": self._session_login(request) is request[_LOGIN]})
 
@@ -152,9 +148,7 @@ class RequestAccess:
         return request[_LOGIN]
 
     def _find_login(self, request: web.Request) -> Login:
-        """Returns the credentials of the request's Authorization header, or else of its session, or else of its
-        certificate.
-        """
+        """Returns the login from the request's Authorization header, console session or certificate, in that order."""
         header = request.headers.get(hdrs.AUTHORIZATION, "")
         if not header and (login := self._session_login(request)) is not None:
             return login
@@ -172,9 +166,7 @@ class RequestAccess:
         return last[1]
 
     def _refusal(self, request: web.Request, error: RaftCacheError) -> web.Response:
-        """Returns the response for a request that has failed with `error`. If the credentials of the caller's session
-        are no longer valid, it ends that session.
-        """
+        """Returns the response for `error`, and ends a console session whose credentials are no longer valid."""
         document = {"error": error.message}
         if isinstance(error, Unauthenticated):
             if self._session_login(request) is request.get(_LOGIN):

@@ -83,9 +83,7 @@ class HttpApplication(Protocol):
 
 
 class AdminHttpServer:
-    """The listener of the admin port. It accepts connections between `start` and `stop`, and passes their requests to an
-    `HttpApplication`.
-    """
+    """Accepts the connections of the admin port, and passes their requests to an `HttpApplication`."""
 
     def __init__(
         self,
@@ -219,9 +217,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, server: AdminHttpServer, *, from_supervisor: bool = False) -> None:
         self.server = server
         self.from_supervisor = from_supervisor
-        """Whether the client is this node's supervisor, which is trusted to state the address and certificate names of
-        the real client.
-        """
+        """Whether the client is the supervisor, which is trusted to state the real client's address and names."""
         self.host = ""
         """The client's remote host, or "" for the supervisor."""
         self.signed_in = False
@@ -244,7 +240,6 @@ class HttpConnection(asyncio.Protocol):
     # --- Called by asyncio ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Registers the new connection with the server, and starts the timeout for its first request."""
         self._transport = cast(asyncio.Transport, transport)
         if self.from_supervisor and not is_from_own_account(transport.get_extra_info("socket")):
             self.abort()
@@ -257,7 +252,6 @@ class HttpConnection(asyncio.Protocol):
         self.server.mark_used(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregisters the closed connection, cancels its timer, and lets the application cancel its request."""
         self.server.forget(self)
         if self._timer is not None:
             self._timer.cancel()
@@ -272,14 +266,12 @@ class HttpConnection(asyncio.Protocol):
             self.advance()
 
     def pause_writing(self) -> None:
-        """Notes that the client is not keeping up with the responses, and starts the timeout for reading them."""
         assert self._http is not None, "only responses fill the buffer"
         self._writing_paused = True
         self._set_timer(WRITE_SECONDS_MAX, self.abort)
         self._http.pause_writing()
 
     def resume_writing(self) -> None:
-        """Continues to serve requests, now that the client has read the buffered responses."""
         assert self._http is not None, "only responses fill the buffer"
         self._writing_paused = False
         self._http.resume_writing()
@@ -313,9 +305,8 @@ class HttpConnection(asyncio.Protocol):
             self.advance()
 
     def advance(self) -> None:
-        """Queues the connection, so that its buffered bytes reach aiohttp in a later event-loop iteration, and loads
-        aiohttp first if necessary. Without such bytes it resumes reading. It does nothing while a response is being
-        built or waits to be read.
+        """Queues the buffered bytes for aiohttp, or resumes reading if there are none. It does nothing while a response
+        is being built or waits to be read.
         """
         if self._busy or self._writing_paused or not self.is_open():
             return

@@ -45,8 +45,8 @@ class _NodeResponse:
 
 
 def supervisor_application(host: Config, listening: Callable[[], Mapping[str, bytes]]) -> AdminApplication:
-    """Returns the application that serves the admin port of a machine with several nodes. `host` holds that machine's
-    settings. `listening` returns the nodes that are listening now: the address of each one's private socket, by name.
+    """Returns the application for the host's admin port. `listening` returns the address of the private socket of each
+    node that listens now, by name.
     """
     pages, application = _SupervisorPages(host, listening), AdminApplication()
     router = application.app.router
@@ -58,7 +58,7 @@ def supervisor_application(host: Config, listening: Callable[[], Mapping[str, by
 
 
 class _SupervisorPages:
-    """The HTTP handlers of the supervisor, the parent process of a machine's several nodes."""
+    """The HTTP handlers of the supervisor."""
 
     def __init__(self, host: Config, listening: Callable[[], Mapping[str, bytes]]) -> None:
         self._nodes = {config.node.name: config.listen for config in (hosted.config() for hosted in hosted_nodes(host))}
@@ -89,9 +89,7 @@ class _SupervisorPages:
         return web.Response(body=merged.encode(), headers={hdrs.CONTENT_TYPE: PROMETHEUS_TEXT})
 
     async def redirect(self, request: web.Request) -> web.Response:
-        """Redirects to the same path on the admin port of a listening node, or responds with status 503 if no node
-        listens.
-        """
+        """Redirects to the same path on a listening node, or responds with status 503 if there is none."""
         if not (listening := self._listening()):
             return web.Response(status=503, text="no node of this host listens\n")
         address = advertised(self._nodes[next(iter(listening))], "admin")
@@ -103,9 +101,7 @@ class _SupervisorPages:
         return web.Response(status=307, text=f"see {location}\n", headers={hdrs.LOCATION: location})
 
     async def _ask_nodes(self, request: web.Request, path: str) -> dict[str, _NodeResponse]:
-        """Fetches `path` from all listening nodes in parallel, in the name of the caller of `request`. Returns the
-        responses of those that answer, by name.
-        """
+        """Fetches `path` from all listening nodes as the caller of `request`, and returns the responses by name."""
         headers = {CALLER_HEADER: json.dumps(caller_of(request))}
         if authorization := request.headers.get(hdrs.AUTHORIZATION):
             # No valid credentials have other characters, and a header cannot be sent with all of them.
@@ -119,9 +115,7 @@ class _SupervisorPages:
 
 
 async def _ask_node(address: bytes, path: str, headers: Mapping[str, str]) -> _NodeResponse | None:
-    """Returns the response to a GET of `path` on a node's private socket, or None if it fails, times out or is cut
-    short.
-    """
+    """Fetches `path` from a node's private socket. Returns None if that fails, times out or is cut short."""
     try:
         async with (
             asyncio.timeout(RESPONSE_SECONDS_MAX),
@@ -162,7 +156,7 @@ def merge_metrics(texts: PagesByNode) -> str:
     series, and groups each family below one HELP and one TYPE, as the format requires.
     """
     families: dict[str, dict[str, str]] = {}
-    """The lines of each, by what makes them unique."""
+    """The lines of each metric family, keyed by the kind of comment, or by instance and series."""
     for instance, text in texts.items():
         family: dict[str, str] = {}
         for line in ("# TYPE up gauge", f"up {bool(text):d}", *text.splitlines()):

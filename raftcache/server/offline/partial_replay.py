@@ -132,10 +132,8 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
 
 
 class _PartialReplay:
-    """Replays log entries on a state that lacks records. It executes only the commands that are certain to do what they
-    did on the replicas, and tracks which keys are lost.
-
-    It applies each command as an entry of its own, so the state machine's index runs ahead of the log's.
+    """Replays the certain commands, and tracks which keys are lost. It applies each command as an entry of its own, so
+    the state machine's index runs ahead of the log's.
     """
 
     def __init__(self, machine: StateMachine, state: SalvagedState, closed: SlotOwnership | None) -> None:
@@ -149,9 +147,7 @@ class _PartialReplay:
         self._state = state
         self._incomplete_slots = set(state.loss.slots)
         self._rewritten: set[bytes] = set()
-        """The stored keys whose true value is known again, because a replayed put without conditions has
-        written them.
-        """
+        """The stored keys that a put without conditions has made known again."""
         self._lost_sessions: set[int] = set()
         self._skipped_stamps: set[tuple[int, int]] = set()
         """The session and sequence number of each command that was not executed. Its retries are uncertain too."""
@@ -167,9 +163,7 @@ class _PartialReplay:
         self._execute([])
 
     def apply(self, entry: LogEntry) -> None:
-        """Executes the commands of `entry` that are certain to do what they did on the replicas. It skips the others,
-        deletes the keys that they may have written, and adds those keys to `lost`.
-        """
+        """Replays the commands of `entry`, until one closes the shard."""
         self.set_clock(entry.data, entry.term)
         parts = decode_batch(entry.data)[1]
         commands = [each for part in parts for each in (part.commands() if isinstance(part, PutRun) else [part])]
@@ -210,9 +204,7 @@ class _PartialReplay:
             self.lost.add(key)
 
     def _apply_command(self, command: Command) -> None:
-        """Executes `command` if it is certain to do what it did on the replicas. Otherwise it deletes the keys that the
-        command may have written, and adds them to `lost`.
-        """
+        """Executes `command` if it is certain, and otherwise marks the keys that it may have written as lost."""
         operation, stamp = command.operation, command.stamp
         written = _written_keys(operation, self._machine.table)
         if isinstance(operation, Evict) and not operation.keys:
@@ -234,9 +226,7 @@ class _PartialReplay:
             self.lost.difference_update(written)
 
     def _is_certain(self, operation: Operation, written: list[bytes]) -> bool:
-        """Returns whether replaying `operation` on this incomplete state is certain to do what it did on the replicas.
-        `written` lists the stored keys that it may write.
-        """
+        """Returns whether the outcome of `operation`, which may write the stored keys `written`, is certain."""
         if isinstance(operation, (SystemOperation, Expire, Renew, Purge, CollectGarbage, DeleteKeys)):
             return True
         if isinstance(operation, Delete) and not operation.conditions:
@@ -259,9 +249,7 @@ class _PartialReplay:
         )
 
     def _is_trusted(self, stamp: SessionStamp | None) -> bool:
-        """Returns whether a command with the session `stamp` would be deduplicated as it was on the replicas. That is
-        not so if its session is lost, or an earlier attempt of it was skipped. Without a stamp it returns True.
-        """
+        """Returns whether a command with this `stamp` would be deduplicated as it was on the replicas."""
         if stamp is None:
             return True
         return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps

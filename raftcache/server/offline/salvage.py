@@ -68,9 +68,7 @@ COMMIT_EVERY_BYTES = 32 << 20
 COMBINATIONS_MAX = 20_000
 """The most sets of records that are tried for one slot. That takes 10 ms, and one matches by chance once in 10^15."""
 UNLISTED_SLOTS = -1
-"""The stand-in slot number under which all slots whose stored checksum sums are lost are checked together, against the
-shard's total.
-"""
+"""The stand-in slot under which all slots whose stored sums are lost are checked against the shard's total."""
 
 KeyGap = tuple[bytes, bytes | None]
 """A key range in which damage may hide records, given as the stored keys of the intact records before and after it. b""
@@ -98,9 +96,7 @@ class KeyLoss:
 
 @dataclass(slots=True)
 class SalvagedState:
-    """A description of what is missing from a checkpoint that was copied into a new database. It decides which commands
-    of the log can be replayed on the copy.
-    """
+    """What a salvaged checkpoint lacks. That decides which commands of the log can be replayed on it."""
 
     loss: KeyLoss
     exact: bool = True
@@ -144,9 +140,7 @@ def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Re
 
 
 class _CheckpointCopy:
-    """An unfinished copy of a possibly damaged checkpoint. To detect missing and outdated keys, it compares each slot's
-    key count and sum of checksums with those that the checkpoint has stored.
-    """
+    """An unfinished copy of a possibly damaged checkpoint."""
 
     def __init__(self, state: StateFile, records: LmdbRecords) -> None:
         self._root, self._checkpoint = state.root, state.checkpoint
@@ -158,9 +152,7 @@ class _CheckpointCopy:
         self._found = StateHash()
         """The number of copied keys in each slot, and the sum of their checksums."""
         self._expected: dict[int, tuple[int, int]] = {}
-        """The key count and checksum sum that the checkpoint has stored for each slot. Slots for which they are lost
-        share the entry `UNLISTED_SLOTS`.
-        """
+        """The key count and checksum sum that the checkpoint has stored for each slot, and for `UNLISTED_SLOTS`."""
 
     def read_tree(self, file: DamagedFile) -> None:
         """Copies the intact records that belong to the checkpoint in `file`, and notes where others may be missing."""
@@ -184,9 +176,7 @@ class _CheckpointCopy:
         self._read_sums()
 
     def _read_sums(self) -> None:
-        """Sets the key count and checksum sum that each slot should have, from the copied hash records and the
-        manifest's totals. If those contradict each other, only the totals are used.
-        """
+        """Sets `_expected` from the hash records, or from the manifest's totals alone if the two disagree."""
         stored, checkpoint = StateHash.load(self._records), self._checkpoint
         lost_pages = {page for page in range(SLOT_COUNT // PAGE_SLOTS) if self._is_missing(page_key(page))}
         totals = checkpoint.record_count, int(checkpoint.state_hash, 16)
@@ -198,18 +188,14 @@ class _CheckpointCopy:
         self._expected = {slot: stored.of(Slot(slot)) for slot in listed} | {UNLISTED_SLOTS: rest}
 
     def deficits(self) -> dict[int, tuple[int, int]]:
-        """Returns the expected minus the copied key count and checksum sum, for each slot in which they differ. Slots
-        whose stored sums are lost share the entry `UNLISTED_SLOTS`.
-        """
+        """Returns the expected minus the copied key count and checksum sum, for each slot in which they differ."""
         lacking = dict(self._expected)
         for slot in self._found.counts():
             lacking[self._group(slot)] = _difference(lacking[self._group(slot)], self._found.of(Slot(slot)))
         return {group: deficit for group, deficit in lacking.items() if deficit != (0, 0)}
 
     def delete_outdated_slots(self) -> None:
-        """Deletes all copied keys of each slot whose key count or checksum sum is wrong, because they may be outdated.
-        It deletes nothing if records that damage has hidden could explain every such mismatch.
-        """
+        """Deletes the keys of the slots that do not add up, unless damage could explain every mismatch."""
         deficits = self.deficits()
         if not deficits or (self._key_gaps() and all(map(_is_possible, deficits.values()))):
             return
@@ -220,9 +206,7 @@ class _CheckpointCopy:
         self._delete_where(lambda key, _: self._group(slot_of_record(key)) in deficits)
 
     def fill_slots(self, sources: list[Callable[[], Iterable[Record]]]) -> None:
-        """Searches `sources` for the missing records of each slot, and adds them only if they give the slot exactly its
-        expected key count and checksum sum. Each source is read up to twice.
-        """
+        """Adds the records from `sources` that make a slot add up exactly. Each source is read up to twice."""
         deficits = self.deficits()
 
         def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
@@ -311,9 +295,7 @@ class _CheckpointCopy:
         return (len(hashes), sum(hashes) & HASH_MASK) == (state.session_count, state.session_hash)
 
     def _delete_leases(self) -> set[bytes]:
-        """Deletes all leases, locks and leased keys, whose records may not fit together any more. Returns
-        their keys.
-        """
+        """Deletes all leases, locks and leased keys, which may not fit together any more, and returns their keys."""
         leased: set[bytes] = set()
 
         def matches(key: bytes, value: bytes) -> bool:
@@ -325,9 +307,7 @@ class _CheckpointCopy:
         return leased
 
     def _group(self, slot: int) -> int:
-        """Returns the number under which the key count and checksum sum of `slot` are checked: `slot` itself if the
-        checkpoint's values for it are usable, and otherwise `UNLISTED_SLOTS`, which all such slots share.
-        """
+        """Returns the entry of `_expected` under which `slot` is checked."""
         return slot if slot in self._expected else UNLISTED_SLOTS
 
     def _key_gaps(self) -> list[KeyGap]:
@@ -341,9 +321,7 @@ class _CheckpointCopy:
         return (before is None or key < before) and self._records.get(key) is None
 
     def _add(self, key: bytes, value: bytes) -> None:
-        """Writes an intact record to the copy. If it holds a user's key, it is added to its slot's count and checksum
-        sum.
-        """
+        """Writes an intact record to the copy, and counts a data record towards its slot's sums."""
         self._records.put(key, value)
         if key.startswith(TABLE_DATA):
             self._found.touch(slot_of_record(key)).add(value)
@@ -391,9 +369,7 @@ def _difference(whole: tuple[int, int], part: tuple[int, int]) -> tuple[int, int
 
 
 def _is_possible(deficit: tuple[int, int]) -> bool:
-    """Returns whether missing records could explain `deficit`, a pair of a record count and a sum of 64-bit
-    checksums.
-    """
+    """Returns whether missing records could explain `deficit`, a record count and a sum of 64-bit checksums."""
     return 0 <= deficit[1] < deficit[0] << 64
 
 

@@ -24,9 +24,7 @@ from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 
 
 class SlotClaims:
-    """Tracks, during an offline recovery, which slots have no shard yet from which to recover their keys. Shards must
-    claim their slots newest first, so that the children of a split take precedence over their parent.
-    """
+    """Tracks which slots no shard supplies yet. Shards must claim newest first, so that children precede parents."""
 
     def __init__(self, metadata: ClusterMetadata) -> None:
         self._metadata = metadata
@@ -39,9 +37,8 @@ class SlotClaims:
         return ranges_of(self._free.intersection(_slots_in(ranges)))
 
     def claim(self, ownership: SlotOwnership, *, is_complete: bool) -> SlotRanges:
-        """Claims and returns the slots to recover from the shard that `ownership` describes. These are its present or
-        former slots that no newer shard has claimed. `is_complete` says that the shard is proven to have all its
-        committed log entries.
+        """Claims and returns the shard's present or former slots that no newer shard has claimed. `is_complete` says
+        that the shard is proven to have all its committed entries.
         """
         if ownership.phase is ShardPhase.FILLING and is_complete:
             self._never_opened.add(ownership.shard)
@@ -50,10 +47,7 @@ class SlotClaims:
         return ranges
 
     def outdated(self, ownership: SlotOwnership, supplied: SlotRanges) -> SlotRanges:
-        """Returns the slots in `supplied` that may lack recent writes. `supplied` are the slots recovered from the
-        shard that `ownership` describes. Writes may be missing if a split gave a slot to a new shard, which is now
-        lost.
-        """
+        """Returns the slots `supplied` by a parent that may lack writes, because their child is lost."""
         if ownership.phase is ShardPhase.CLOSED:
             ((lo, hi),), first, at = ownership.ranges, ownership.split, ownership.split_at
             halves = [(first, (lo, at)), (first + 1, (at, hi))]
@@ -67,9 +61,7 @@ class SlotClaims:
 
 
 def listed_slots(metadata: ClusterMetadata, shard: ShardId) -> SlotRanges:
-    """Returns the slots that the shard has according to `metadata`, or had until it was split. They are empty if the
-    shard is not listed, or is listed as new.
-    """
+    """Returns the slots that a shard has, or had until its split. An unlisted or filling shard has none."""
     listed = metadata.shards.get(shard)
     if listed is None:
         return ()

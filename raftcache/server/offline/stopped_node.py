@@ -29,7 +29,7 @@ checkpoint, which is the newest complete commit or the one before it.
 
 @dataclass(slots=True, frozen=True)
 class StateFile:
-    """The LMDB file at `path`, and the checkpoint (the commit that a start would return to) that it should hold."""
+    """The LMDB file at `path`, and the checkpoint that it should hold."""
 
     path: str
     checkpoint: Checkpoint
@@ -62,14 +62,13 @@ class ReplicaRemains:
 
 
 class StoppedNode:
-    """The data directory of a stopped node, locked and opened read-only for recovery. Unreadable parts are skipped and
-    listed in `notes`.
-    """
+    """A stopped node's data directory, opened read-only. Unreadable parts are skipped and listed in `notes`."""
 
     def __init__(self, path: str, stack: ExitStack) -> None:
-        """Locks a stopped node's data directory until `stack` is closed, and reads what is intact of its identity,
-        cluster metadata and log. Raises: `DataDirectoryInUse`, `UnsupportedVersion`, `OSError`; `Corruption` or
-        `InvalidRequest` if it does not belong to a cluster member.
+        """Locks the directory until `stack` is closed.
+
+        Raises: `DataDirectoryInUse`, `UnsupportedVersion`, `OSError`; `Corruption` or `InvalidRequest` if it does not
+        belong to a cluster member.
         """
         if DISK.exists(f"{path}/{LOCK}") and not stack.enter_context(closing(DISK.open(f"{path}/{LOCK}"))).lock():
             raise DataDirectoryInUse(f"a node is running on {path}: stop all nodes of the old cluster first")
@@ -102,9 +101,7 @@ class StoppedNode:
             self._trusted &= self._log.hard_states is not None
 
     def replicas(self, metadata: ClusterMetadata) -> Iterator[ReplicaRemains]:
-        """Yields what is left of each replica in this data directory: those in its log, and those that only the cluster
-        metadata places on this node.
-        """
+        """Yields what is left of each replica that this node's log or `metadata` places here."""
         found = self._log
         if found is not None:
             for replica, log in found.logs.items():

@@ -13,11 +13,8 @@ from raftcache.statemachine.operations import Get, GetResult, Scan, ScanResult
 
 
 def newest_metadata(catalog: Records, known: ClusterMetadata) -> ClusterMetadata:
-    """Returns the newest cluster metadata that can be rebuilt from the stored records of the `catalog` (shard 0) and
-    from `known`, a version from another source such as a node's saved copy. It returns `known` if the records hold
-    nothing newer.
-
-    Raises: `Corruption`; `UnsupportedVersion`.
+    """Returns the newest metadata that can be rebuilt from the `catalog` and from `known`, such as a node's saved
+    version. Raises: `Corruption`; `UnsupportedVersion`.
     """
     machine, store = StateMachine(catalog, LimitsSection()), DocumentStore(METADATA_KEY)
 

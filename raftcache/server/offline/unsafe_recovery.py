@@ -86,14 +86,12 @@ class RecoveredShard:
 
 
 class UnsafeRecovery:
-    """Rebuilds the state of each shard from the data directories of a stopped cluster that has lost its quorum.
-    Acknowledged writes may be missing from the result.
-    """
+    """Rebuilds the shards of a cluster that has lost its quorum. The result may lack acknowledged writes."""
 
     def __init__(self, paths: Sequence[str], stack: ExitStack) -> None:
-        """Opens the data directories of a stopped cluster's surviving nodes, and finds what is left of each shard in
-        them. They stay locked until `stack` is closed. Raises: `RaftCacheError` if they are in use, unusable or of
-        different clusters; `OSError`.
+        """Opens the surviving data directories, which stay locked until `stack` is closed.
+
+        Raises: `RaftCacheError` if they are in use, unusable or of different clusters; `OSError`.
         """
         self.notes: list[str] = []
         """Messages for the operator: what is wrong with the directories, and which others would help."""
@@ -138,9 +136,7 @@ class UnsafeRecovery:
         """What `assess_shards` has found in each shard as a whole, before its slots were compared with other shards'."""
 
     def _read_catalog(self) -> list[str]:
-        """Brings `metadata` up to the newest version in the surviving replicas of the catalog (shard 0). Returns the
-        paths of the data directories whose nodes may have known a version that is still newer.
-        """
+        """Updates `metadata` from the catalog. Returns the directories whose nodes may have known a newer version."""
         uninformed = [survivor.path for survivor in self._survivors if not survivor.has_whole_metadata]
         found = [remains for survivor in self._survivors for remains in survivor.replicas(self.metadata)]
         replicas = [remains for remains in found if remains.shard == CATALOG_SHARD]
@@ -158,9 +154,8 @@ class UnsafeRecovery:
         return [path for path in uninformed if catalog.missing and path not in covered]
 
     def assess_shards(self) -> list[RecoveredShard]:
-        """Rebuilds each shard from the surviving data directories as a trial, and returns what can be recovered of it
-        and what may be missing, for the operator to confirm. Shards that splits have made unnecessary are only named in
-        `notes`.
+        """Rebuilds each shard as a trial, and returns the outcomes for the operator to confirm. Shards that splits have
+        made unnecessary are only named in `notes`.
         """
         claims, findings, stateless = SlotClaims(self.metadata), [], []
         for shard in sorted(self._shards, reverse=True):
@@ -221,9 +216,7 @@ def _replaced_note(shard: ShardId) -> str:
 
 
 def _describe_outdated(slots: SlotRanges) -> str:
-    """Returns text for the operator which says that `slots` may lack the writes made since a split, because their new
-    shard is lost. Returns "" if `slots` is empty.
-    """
+    """Returns the warning that `slots` may lack the writes since a split, or "" if there are no such slots."""
     names = ", ".join(format_slots(slots))
     return f"perhaps writes to the slots {names} since its split: their new shard is lost" if slots else ""
 
@@ -270,9 +263,7 @@ def _rebuild_shard(
 def _rebuild_from(
     state: StateFile, shard: ShardId, replicas: list[ReplicaRemains], metadata: ClusterMetadata
 ) -> Iterator[tuple[RecoveredShard, Records]]:
-    """Rebuilds one shard in a temporary directory, from what is left of the checkpoint `state` and the log entries
-    after it. Yields the outcome and the records.
-    """
+    """Rebuilds one shard from the checkpoint `state` and the later entries. Yields the outcome and the records."""
     checkpoint = state.checkpoint
     pieces = [piece for remains in replicas for piece in remains.pieces]
     others = [other for remains in replicas for other in remains.states if other is not state]
@@ -318,11 +309,8 @@ def _entry_with_time(pieces: list[ReplicaLog], index: Index) -> LogEntry | None:
 
 
 def _describe_missing(reached: tuple[int, int], configuration: bytes, replicas: list[ReplicaRemains]) -> str:
-    """Returns a description of the writes that a shard may lack after it was recovered from its surviving `replicas`,
-    up to the term and index `reached`.
-
-    It is empty if a majority of the voters in the encoded `configuration` survived intact and none of them had a longer
-    log. An empty `configuration` means that the voters are unknown.
+    """Describes the writes that a shard may lack after a recovery up to the term and index `reached`, or returns "" if
+    it is complete. An empty `configuration` means that the voters are unknown.
     """
     index = reached[1]
     # Of two copies of one replica, the one that was further speaks for it.

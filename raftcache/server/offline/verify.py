@@ -56,9 +56,7 @@ class DamageVerdict(IntEnum):
 
 @dataclass(slots=True)
 class ReplicaReport:
-    """What a data directory still holds of one replica: the log indexes of its checkpoint (its last durable state) and
-    of the end of its log. An index is 0 if there is no intact one.
-    """
+    """The indexes of one replica's checkpoint and of the end of its log. An index is 0 if there is no intact one."""
 
     replica: ReplicaId
     shard: ShardId | None = None
@@ -72,23 +70,19 @@ class ReplicaReport:
 
 
 class DataDirectoryCheck:
-    """The result of checking a stopped node's data directory for damage: a verdict, the damaged files and a report for
-    each replica. The constructor reads the whole directory.
-    """
+    """The result of checking a stopped node's data directory for damage."""
 
     def __init__(self, path: str) -> None:
-        """Reads the whole data directory of a stopped node, and records its damage, the verdict and a report for each
-        replica. Raises: `ConfigError`, `UnsupportedVersion`, `Unavailable`; `PreconditionFailed` if a node is running
-        on it.
+        """Reads the whole directory.
+
+        Raises: `ConfigError`, `UnsupportedVersion`, `Unavailable`; `PreconditionFailed` if a node is running on it.
         """
         self.verdict = DamageVerdict.SOUND
         self.damage: list[tuple[str, str]] = []
         """The damaged files, each as its path and a sentence that includes the path."""
         self.replicas: list[ReplicaReport] = []
         self.unreplicated: set[ShardId] = set()
-        """The shards that have only one replica, which is on this node, except those that a split has closed. It is
-        empty if the cluster metadata is lost.
-        """
+        """The shards whose only replica is here, except closed parents. It is empty if the metadata is lost."""
         self._path = path
         require_data_directory(path)
         if is_in_use(path):
@@ -110,9 +104,7 @@ class DataDirectoryCheck:
         return {shard for shard in self.unreplicated if any(e.lost and e.shard == shard for e in self.replicas)}
 
     def _check_small_files(self) -> bool:
-        """Records any damage in the node's bookkeeping files: its identity, history of process starts, current and
-        planned cluster metadata, and peer addresses. Returns whether the directory should have a write-ahead log.
-        """
+        """Records damage in the node's small files. Returns whether the directory should have a write-ahead log."""
         path, has_log, node = self._path, True, NodeId(0)
         with suppress(Corruption, IdentityMismatch, OSError, ValueError, TypeError):
             _, node = _log_owner(path)
@@ -156,15 +148,11 @@ class DataDirectoryCheck:
         return log
 
     def _replica_directories(self) -> list[ReplicaId]:
-        """Returns the ids of the replicas that have a folder in the data directory. It is used when the log, which
-        lists them too, is unreadable.
-        """
+        """Returns the replicas that have a directory here, for when the log that lists them is unreadable."""
         return [ReplicaId(int(name)) for name in self._list_directory(f"{self._path}/{REPLICAS}") if name.isdecimal()]
 
     def _check_replica(self, replica: ReplicaId, log: WalInspection | None) -> ReplicaReport:
-        """Checks a replica's checkpoint (its last durable state) for damage, and reports up to which index it and the
-        log reach.
-        """
+        """Checks a replica's checkpoint for damage, and reports up to which index it and the log reach."""
         directory = f"{self._path}/{REPLICAS}/{replica}"
         before = len(self.damage)
         checkpoint = self._check_state(directory)
@@ -214,9 +202,7 @@ class DataDirectoryCheck:
         return None
 
     def _check_manifest(self, directory: str) -> CheckpointManifest | None:
-        """Records damage to the two copies of the file that names the checkpoint of the replica in `directory`, and
-        returns the newest intact one, or None.
-        """
+        """Records damage to the two copies of a replica's manifest, and returns the newest intact one, or None."""
         with self._catch_damage(f"{directory}/{MANIFEST_FILE}"):
             manifest, damaged = read_manifest(DISK, directory)
             for path in damaged:
@@ -227,9 +213,7 @@ class DataDirectoryCheck:
         return None
 
     def _list_directory(self, directory: str) -> list[str]:
-        """Returns the names in `directory`, or none if it is missing or unreadable. An unreadable one is recorded as
-        damage.
-        """
+        """Returns the names in `directory`, if any. An unreadable directory is recorded as damage."""
         with self._catch_damage(directory), suppress(FileNotFoundError):
             return DISK.listdir(directory)
         return []
@@ -249,9 +233,7 @@ class DataDirectoryCheck:
             self._record_damage(path, f"it has the content of another file ({error!r})", verdict)
 
     def _record_damage(self, path: str, what: str, verdict: DamageVerdict = DamageVerdict.REPAIRS_ITSELF) -> None:
-        """Adds the file `path` to the list of damage, with the description `what`, and worsens the overall verdict to
-        at least `verdict`.
-        """
+        """Records damage of the file `path`, and worsens the overall verdict to at least `verdict`."""
         self.damage.append((path, what if path in what else f"{path}: {what}"))
         self.verdict = max(self.verdict, verdict)
 
@@ -280,9 +262,7 @@ def survey_log(path: str) -> WalInspection:
 
 
 def _log_owner(path: str) -> tuple[ClusterId, NodeId]:
-    """Returns the cluster and node that a data directory belongs to, from its identity file or else from a log
-    segment's header. Raises: `Corruption`.
-    """
+    """Returns the cluster and node from the identity file, or else from a log segment. Raises: `Corruption`."""
     with suppress(Corruption, OSError, KeyError, RecursionError):
         identity = read_identity(DISK, path)
         return identity.cluster, identity.node

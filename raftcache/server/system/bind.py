@@ -10,9 +10,7 @@ T = TypeVar("T")
 
 
 async def bind_listener(setting: str, address: str, start: Callable[[str, int], Awaitable[T]]) -> T:
-    """Calls `start` with the host and port of `address`, and returns its result. Raises: `ConfigError` that names
-    `setting` if `start` raises `OSError`.
-    """
+    """Calls `start` with the host and port of `address`. Raises: `ConfigError`, naming `setting`, on `OSError`."""
     try:
         return await start(*parse_address(address))
     except OSError as error:

@@ -49,9 +49,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 @dataclass(slots=True, frozen=True)
 class IssuedCertificate:
-    """The paths of a newly written certificate, its private key and its authority's certificate, and when it
-    expires.
-    """
+    """The files of a newly written certificate, and when it expires."""
 
     certificate: Path
     key: Path
@@ -168,9 +166,7 @@ def _issue(
 
 
 def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """Reads the certificate authority's certificate and private key from `directory`. Raises: `ConfigError` if they are
-    missing, unreadable or do not match.
-    """
+    """Reads the authority's certificate and key. Raises: `ConfigError` if they are unreadable or do not match."""
     certificate_path, key_path = directory / AUTHORITY_CERTIFICATE, directory / AUTHORITY_KEY
     try:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
@@ -211,9 +207,6 @@ def _name(common_name: str) -> x509.Name:
 
 
 def _key_usage(*, authority: bool) -> x509.KeyUsage:
-    """Returns the X.509 key usage extension: signing certificates and revocation lists for an `authority`, otherwise
-    only digital signatures.
-    """
     return x509.KeyUsage(
         digital_signature=not authority,
         key_cert_sign=authority,
@@ -228,9 +221,7 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
 
 
 def _host_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
-    """Returns host names and IP addresses as a certificate's subject alternative names, without duplicates. Raises:
-    `ConfigError` if one is neither.
-    """
+    """Returns `hosts` as distinct subject alternative names. Raises: `ConfigError` if one is invalid."""
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
         try:
@@ -248,9 +239,7 @@ def _host_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
 
 
 def _refuse_to_overwrite(paths: list[Path], *, force: bool, loss: str) -> None:
-    """Raises `ConfigError` if one of `paths` exists and `force` is not set. `loss` tells the user what overwriting
-    would do.
-    """
+    """Raises `ConfigError` if one of `paths` exists, unless forced. `loss` says what overwriting would do."""
     existing = [str(path) for path in paths if path.exists()]
     if existing and not force:
         raise ConfigError(f"{' and '.join(existing)} exist already; with --force they are replaced, and {loss}")
@@ -259,9 +248,7 @@ def _refuse_to_overwrite(paths: list[Path], *, force: bool, loss: str) -> None:
 def _write_pair(
     certificate_path: Path, certificate: x509.Certificate, key_path: Path, key: ec.EllipticCurvePrivateKey
 ) -> None:
-    """Writes a certificate and its unencrypted private key as PEM files, and creates their directory if needed. Raises:
-    `ConfigError`.
-    """
+    """Writes a certificate and its unencrypted key as PEM files, creating their directory. Raises: `ConfigError`."""
     key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     try:
         certificate_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -36,9 +36,7 @@ class CgroupLayout(NamedTuple):
     """The names under which one version of cgroups reports memory limits and usage."""
 
     limits: tuple[str, ...]
-    """The files that hold a memory limit. `memory.high` counts, because beyond it the kernel all but stops a
-    process.
-    """
+    """The files that hold a limit. `memory.high` counts, because beyond it the kernel all but stops a process."""
     taken: tuple[str, ...]
     """The lines of `memory.stat` that count memory which the kernel cannot reclaim."""
 
@@ -48,14 +46,10 @@ V2 = CgroupLayout(("memory.max", "memory.high"), ("anon", "shmem", "sock", "page
 
 
 class MemoryMonitor:
-    """Tracks this process's memory limit (`limit_bytes`) and free memory, from the setting, the machine and its
-    cgroups.
-    """
+    """Tracks this process's memory limit (`limit_bytes`) and free memory."""
 
     def __init__(self, bytes_max: int, clock: Clock, process: Path = Path("/proc/self")) -> None:
-        """Determines the process's memory limit from `bytes_max`, the machine's memory and the cgroups. `bytes_max` is
-        the setting `limits.memory_bytes_max`; 0 means that it is not set. `process` is the process's folder in /proc.
-        """
+        """`bytes_max` is the setting `limits.memory_bytes_max`, or 0 if that is not set."""
         machine = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
         self._bytes_max = min(bytes_max or machine, machine)
         self._clock = clock

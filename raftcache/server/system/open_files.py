@@ -36,16 +36,12 @@ def raise_limit() -> int:
 
 
 def open_states_max(limit: int) -> int:
-    """Returns how many replicas' LMDB databases may be open at once under the file descriptor `limit`, even if clients
-    use all descriptors that they are allowed.
-    """
+    """Returns how many LMDB states may be open at once, even if clients use their whole share of `limit`."""
     return max(1, min(limit // STORAGE_SHARE, STORAGE_FILES_MAX) // FILES_PER_STATE)
 
 
 def for_clients(limit: int) -> int:
-    """Returns the number below which file descriptors may go to client connections. The rest of `limit` is reserved for
-    storage, peers and the admin port.
-    """
+    """Returns the number below which file descriptors may go to client connections."""
     # The kernel returns the lowest free number, which tells how many are in use.
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)

@@ -23,9 +23,7 @@ AUTO_MEMORY_BYTES = 2 * MEMORY_BYTES_MIN
 
 
 def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
-    """Decides how many node processes to run on a machine with these cores and memory, and returns its settings with
-    that number, the name and the memory limit filled in. Raises: `ConfigError`.
-    """
+    """Returns the host's settings with its process count, name and memory limit filled in. Raises: `ConfigError`."""
     node = config.node
     if node.processes == AUTO:
         fitting = memory_bytes // max(AUTO_MEMORY_BYTES, memory_needed(config))
@@ -46,9 +44,7 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
 
 
 def require_all_members(data_dir: str, count: int) -> None:
-    """Checks that starting `count` node processes on this machine leaves out no node in `data_dir` that has joined a
-    cluster. Raises: `ConfigError` if it does.
-    """
+    """Raises `ConfigError` if `count` processes would leave out a node in `data_dir` that has joined a cluster."""
     if left_out := [number for number in joined_nodes(data_dir) if number > count]:
         paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
         raise ConfigError(
@@ -72,9 +68,7 @@ def joined_nodes(data_dir: str) -> list[int]:
 
 
 def _has_joined(path: str) -> bool:
-    """Returns whether the node with the data directory `path` belongs to a cluster. If its identity file is unreadable,
-    having a log counts as yes.
-    """
+    """Returns whether the node in `path` belongs to a cluster. Without a readable identity, a log proves that."""
     try:
         return read_identity(OsDisk(), path).cluster != NO_CLUSTER
     except (OSError, RaftCacheError):

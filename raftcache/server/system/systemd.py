@@ -15,9 +15,7 @@ ALIVE = "WATCHDOG=1"
 
 
 def notify(*lines: str, environ: Mapping[str, str] | None = None) -> bool:
-    """Sends `lines` to systemd's notification socket, and returns whether that succeeded. It never blocks, and does not
-    raise if systemd is absent.
-    """
+    """Sends `lines` to systemd without blocking or raising, and returns whether that succeeded."""
     path = (os.environ if environ is None else environ).get("NOTIFY_SOCKET", "")
     if not path.startswith(("/", "@")):
         return False

@@ -54,9 +54,7 @@ class CertificateReloader:
     """Holds the current TLS configuration of all ports of a node, and reloads it when the files change."""
 
     def __init__(self, tls: TlsSection, clock: Clock) -> None:
-        """Loads the certificates and keys that `tls` names. Changes are noticed only after `watch`. Raises:
-        `ConfigError`.
-        """
+        """Loads the files that `tls` names. Changes are noticed only after `watch`. Raises: `ConfigError`."""
         self.ports: dict[str, ClientPortTls] = {}
         """The configuration of each port for clients that has TLS, by its name in `[listen]`, including `admin`."""
         self.peer: PeerTls | None = None
@@ -112,9 +110,7 @@ class CertificateReloader:
         self._reload_requested.set()
 
     def _watch(self, loop: asyncio.AbstractEventLoop, on_renewed: Callable[[], None]) -> None:
-        """Polls the certificate files in a thread until `stop`, and reloads them when they have changed or `reload` was
-        called.
-        """
+        """Polls the files in a thread until `stop`, and reloads them on a change or on request."""
         polls = 0
         while True:
             asked = self._reload_requested.wait(POLL_SECONDS)

@@ -39,9 +39,7 @@ class ConsoleAccess:
         self._client_port_has_tls = bool(tls_of(config.tls, "client").cert)
 
     def allows_host(self, request: web.Request) -> bool:
-        """Returns whether the request's Host header is an IP address or a known name of this node, which prevents DNS
-        rebinding. The port is ignored, because tunnels change it.
-        """
+        """Returns whether the Host header is an IP address or a known name. Tunnels change ports, so any will do."""
         name = _host_name(request.headers.get(hdrs.HOST, ""))
         try:
             ipaddress.ip_address(name)
@@ -50,18 +48,14 @@ class ConsoleAccess:
         return True
 
     def shows_key_name(self, request: web.Request, namespace: str, key: bytes) -> bool:
-        """Returns whether the caller may see the name of a hot key in the named namespace. It must have the right to
-        read the key, and the setting `console.key_names` must allow it: for everybody, nobody, or callers on loopback.
-        """
+        """Returns whether the caller may read a hot key, and `console.key_names` lets it see the name."""
         permissions = self._access.permissions(request)
         if permissions is None or not permissions.in_namespace(namespace).readable.contains(key):
             return False
         return self._allows_key_names(request)
 
     def shows_requests_of(self, request: web.Request, user_id: int) -> bool:
-        """Returns whether the caller may see the keys in a user's slow requests, and the names of its clients. It must
-        be that user or have all rights on all keys, and the setting `console.key_names` must allow it.
-        """
+        """Returns whether the caller may see the keys in a user's slow requests, and the names of its clients."""
         permissions = self._access.permissions(request)
         if permissions is None or not (permissions.all_keys or permissions.user_id == user_id):
             return False

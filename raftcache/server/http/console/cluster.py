@@ -20,9 +20,7 @@ Document = dict[str, Any]
 
 EVENTS_MAX = 100
 ENDED_JOBS_MAX = 10
-"""The number of ended jobs that the console shows. Like `EVENTS_MAX` it fills a screen; `raftcache jobs list --ended` has
-more.
-"""
+"""The ended jobs that the console shows. They fill a screen; `raftcache jobs list --ended` has more."""
 
 
 async def fetch_cluster(node: Node) -> Document:
@@ -50,9 +48,7 @@ async def fetch_namespaces(node: Node) -> Document:
 
 
 async def fetch_jobs(node: Node) -> Document:
-    """Returns the web console's document of the cluster's jobs (long operations, such as replica moves): the open ones,
-    followed by those that ended last. It reads this node's copy of the cluster metadata.
-    """
+    """Returns the document of /api/v1/jobs: the open jobs that this node knows, then those that ended last."""
     metadata = node.require_engine().metadata
     ended = sorted((job for job in metadata.jobs.values() if not job.is_open), key=lambda job: -job.ended_ms)
     return {"jobs": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
@@ -65,7 +61,6 @@ async def fetch_events(node: Node) -> Document:
 
 
 def _namespace_document(info: NamespaceInfo) -> Document:
-    """Returns a namespace's size, quota and eviction policy as JSON for the web console."""
     namespace = info.namespace
     return {
         "name": namespace.name,
@@ -79,9 +74,6 @@ def _namespace_document(info: NamespaceInfo) -> Document:
 
 
 def _job_document(job: Job) -> Document:
-    """Returns a job (a long cluster operation, such as a replica move) as JSON for the web console, with users' keys
-    hidden in its note.
-    """
     return {
         "id": job.id,
         "kind": job.kind,
@@ -98,7 +90,6 @@ def _job_document(job: Job) -> Document:
 
 
 def _event_document(event: JournalEvent) -> Document:
-    """Returns a recorded cluster event, such as an election, as JSON for the web console."""
     return {
         "id": event.id,
         "time_ms": event.time_ms,
@@ -113,7 +104,6 @@ def _event_document(event: JournalEvent) -> Document:
 
 
 def _finding_document(finding: Finding) -> Document:
-    """Returns a problem or notice of the cluster's status, with its advice, as JSON for the web console."""
     return {
         "code": finding.code,
         "severity": finding.severity,
@@ -124,9 +114,6 @@ def _finding_document(finding: Finding) -> Document:
 
 
 def _node_document(node: NodeInfo) -> Document:
-    """Returns a node's name, liveness, labels, version and numbers of replicas and leaders as JSON for the web
-    console.
-    """
     return {
         "node": str(node.node),
         "name": node.name,
@@ -141,9 +128,6 @@ def _node_document(node: NodeInfo) -> Document:
 
 
 def _shard_document(shard: ShardInfo) -> Document:
-    """Returns a shard's leader, nodes, unresponsive replicas, key count and running membership change as JSON for the
-    web console.
-    """
     return {
         "shard": shard.shard,
         "leader": str(shard.leader_node) if shard.leader_node else None,

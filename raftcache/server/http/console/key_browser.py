@@ -97,9 +97,7 @@ class KeyBrowser:
         return _key_document(preview.summary) | part
 
     def _readable_ranges(self, login: Login, namespace: str, prefix: bytes) -> list[KeyRange]:
-        """Returns the ascending ranges of keys with `prefix` that the user may read. Raises: `PermissionDenied` if there
-        are none.
-        """
+        """Returns the ascending readable ranges of keys with `prefix`. Raises: `PermissionDenied` if there are none."""
         readable = self._authorizer.permissions(login, _ACTION).in_namespace(namespace).readable
         if ranges := readable.intersect(prefix, prefix_end(prefix)):
             return ranges
@@ -142,7 +140,7 @@ class KeyBrowser:
 
 
 def _key_document(key: KeySummary) -> Document:
-    """Returns a key's name, type, TTL and size as JSON for the key browser, with the id by which its value is asked for."""
+    """Returns a key's summary as JSON, with the id by which its value is asked for."""
     return {
         "id": key.stored_key.hex(),
         "key": abbreviated(key.stored_key, PLAIN_KEY_BYTES_MAX),

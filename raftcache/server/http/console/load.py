@@ -73,9 +73,7 @@ class WindowedCounts(Generic[_Counted]):
 
 
 class LoadRecorder:
-    """Records this node's rates, errors, latencies, resources and hot keys in windows of 5 s, and reports them to the node
-    that serves the console or `raftcache cluster top`.
-    """
+    """Records this node's load in windows, and reports it for the console and `raftcache cluster top`."""
 
     def __init__(self, node: Node, metrics: Metrics, sampler: KeySampler, memory_used: Callable[[], int]) -> None:
         """Starts the first window. `memory_used` returns the bytes of memory that the process uses."""
@@ -119,9 +117,7 @@ class LoadRecorder:
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
     def _rates(self, seconds: float) -> dict[str, float]:
-        """Returns the operations, errors, hits, misses, evictions and expirations per second since the previous call,
-        which was `seconds` ago.
-        """
+        """Returns the rates per second since the previous call, which was `seconds` ago."""
         counts = dict.fromkeys(_ACTIVITIES, 0)
         activity = self._node.env.activity.by_namespace
         # Reads of the cluster metadata are counted too, in a namespace that is not listed.
@@ -264,9 +260,7 @@ def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool])
 
 
 def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
-    """Merges the nodes' histories into the cluster's, window by window. Rates are summed, and latencies take the
-    maximum.
-    """
+    """Merges the nodes' histories into the cluster's, window by window."""
     cluster: LoadHistory = {}
     for name in sorted({name for history in histories for name in history}):
         windows = zip_longest(*(history.get(name, ()) for history in histories))

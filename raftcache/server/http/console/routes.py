@@ -108,9 +108,7 @@ class WebConsole:
     async def _browse(
         self, read: Callable[[web.Request, str], Awaitable[Document | None]], request: web.Request
     ) -> web.Response:
-        """Responds with the key browser's document that `read` returns for the request and its namespace. The status is
-        400 for an invalid request, and 404 if the namespace or the key does not exist.
-        """
+        """Responds with the key browser's document that `read` returns for the request and its namespace."""
         self._rules.require_key_browser(request)
         try:
             document = await read(request, request.query.get("namespace", DEFAULT_NAME)[: NAMESPACE_NAME_BYTES_MAX + 1])
@@ -128,9 +126,7 @@ class WebConsole:
         return await self._keys.search(self._access.login(request), namespace, prefix=prefix, cursor=cursor)
 
     async def _read_key(self, request: web.Request, namespace: str) -> Document | None:
-        """Returns the part of a value in `namespace` that the query parameters `id` and `offset` ask for, or None if the
-        key is absent.
-        """
+        """Returns the part of a value that the parameters `id` and `offset` ask for, or None if the key is absent."""
         key, offset = _hex_parameter(request, "id", FOLDED_KEY_BYTES), request.query.get("offset", "0")
         if not re.fullmatch("[0-9]{1,15}", offset):
             raise InvalidRequest("the offset must be a whole number, from 0")
@@ -173,9 +169,7 @@ class CachedDocument:
             self._task.cancel()
 
     async def _build(self) -> tuple[int, Document]:
-        """Builds the document and returns it with status 200, or the reason with status 503 if that raises a
-        `RaftCacheError`. The cache time starts when it ends.
-        """
+        """Builds the document, and returns it with its HTTP status. The cache time starts when it ends."""
         try:
             return 200, await self._make()
         except RaftCacheError as error:
