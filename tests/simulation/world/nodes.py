@@ -103,6 +103,9 @@ class WorldObserver(NoObserver):
         if name == "replies_lost":
             # The router goes on when a reply sink raises. Here the sink is a simulated client, so that is a violation.
             world.fail("exception", f"node {self._node.node}: {fields}")
+        if name == "bad_request_from_node":
+            # No simulated node sends a malformed request, so a handler or a format has a bug.
+            world.fail("exception", f"node {self._node.node}: {fields}")
         if name == "replicas_differ":
             # Production would repair the replica. Here, any difference between replicas is a violation.
             world.fail("state hashes", f"node {self._node.node}: {fields}")
