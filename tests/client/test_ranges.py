@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftcache import AmbiguousResult, Client, InvalidRequest, cached, ops
-from raftcache.cli.data.ranges import delete_range
+from raftcache.cli.data.keys import delete
 from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
@@ -130,8 +130,8 @@ def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> 
             server.kill()
 
 
-@pytest.mark.parametrize("words", [[], ["--prefix="], ["--from=a", "--to="], ["--prefix=a", "--all"]])
+@pytest.mark.parametrize("words", [["--yes"], ["--prefix="], ["--from=a", "--to="], ["--prefix=a", "--all"]])
 def test_the_command_guesses_no_range(words: list[str]) -> None:
     """The command deletes nothing for an empty argument, such as a script's unset variable."""
-    result = CliRunner().invoke(delete_range, [*words, "--endpoints=127.0.0.1:1"])
+    result = CliRunner().invoke(delete, [*words, "--endpoints=127.0.0.1:1"])
     assert (2, True) == (result.exit_code, "none of them may be empty" in result.output)
