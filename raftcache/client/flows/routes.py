@@ -41,7 +41,7 @@ NO_SHARD = -1
 class SlotTable:
     """A shard map, indexed to look up the shard of a slot and the replica addresses of a shard."""
 
-    __slots__ = ("epoch", "replicas", "shards", "slots")
+    __slots__ = ("epoch", "replicas", "slots")
 
     def __init__(self, response: shard_map_pb2.ShardMapResponse) -> None:
         self.epoch = response.epoch

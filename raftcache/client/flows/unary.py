@@ -224,7 +224,8 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     retry.endpoint = routes.endpoint_for_map(core.clock.monotonic_ns())
     outcome = yield make_attempt(core, retry, retry.endpoint, SHARD_MAP, request, ())
     if core.closed:
-        raise retry.annotate(ClientClosed("the client was closed meanwhile"))
+        # Not raised: only the caller knows whether an earlier attempt of its write may have been applied.
+        return CallFailure(ClientClosed("the client was closed meanwhile"), definite=True, retryable=False)
     if type(outcome) is not CallFailure:
         return (yield from apply_shard_map(core, retry, outcome))
     outcome.definite = True

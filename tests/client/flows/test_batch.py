@@ -7,7 +7,7 @@ import pytest
 from raftcache.client.flows.batch import CHUNK_BYTES, CHUNK_OPERATIONS, BatchRun
 from raftcache.client.flows.sessions import WINDOW
 from raftcache.client.model import ops
-from raftcache.client.model.errors import AmbiguousResult, ConditionFailed, DeadlineExceeded
+from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed, DeadlineExceeded
 from raftcache.client.model.ops import Operation
 from raftcache.client.model.results import Entry, Outcome, PutResult
 from raftcache.errors import (
@@ -267,3 +267,11 @@ def test_bad_operations_are_refused_when_they_are_made() -> None:
         ops.txn()
     with pytest.raises(InvalidRequest):
         ops.txn(then=[ops.txn(then=[ops.get("k")])])
+
+
+def test_closing_during_a_map_refresh_keeps_each_outcome() -> None:
+    """Of three writes, the acknowledged one has its result, the lost one is ambiguous, and the unsent one has failed."""
+    script = Scripted()
+    script.answers = [ok, script.lose_and_close_during_refresh]
+    outcomes = run(script, [ops.put("k", b"v") for _ in range(3)])
+    assert [PutResult, AmbiguousResult, ClientClosed] == [type(outcome) for outcome in outcomes]

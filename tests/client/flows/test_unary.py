@@ -708,6 +708,14 @@ def test_a_write_under_way_when_the_client_is_closed_is_ambiguous() -> None:
         get(script)
 
 
+def test_closing_during_a_map_refresh_leaves_a_lost_write_ambiguous() -> None:
+    """The refresh had no effect, but the attempt before it may have had one."""
+    script = Scripted()
+    script.answers = [script.lose_and_close_during_refresh]
+    with pytest.raises(AmbiguousResult):
+        put(script)
+
+
 def test_idle_sessions_are_closed_and_a_cluster_that_does_not_respond_is_not_waited_for() -> None:
     """Closing the client closes its idle sessions, but does not wait for a cluster that does not respond."""
     script = Scripted(put_response(), put_response(shard=2))

@@ -26,7 +26,7 @@ from raftcache.client.flows.steps import (
 )
 from raftcache.client.model.ops import OPEN_SESSION, SHARD_MAP
 from raftcache.client.model.options import ClientOptions
-from raftcache.errors import RaftCacheError
+from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 from tests.framework.fakes.clock import ManualClock
 
@@ -140,6 +140,16 @@ class Scripted:
                 if not waiter.is_set():
                     self.clock.advance_ns(int(seconds * 1e9))
         return None
+
+    def lose_and_close_during_refresh(self, _: ClientCall) -> CallFailure:
+        """An answer that loses the response. The client then fetches the shard map, and is closed meanwhile."""
+
+        def close(_: ClientCall) -> Any:
+            self.core.closed = True
+            return table()
+
+        self.table, self.core.routes.needs_refresh = close, True
+        return lost(OutcomeUnknown("the connection broke"))
 
     def _call(self, call: ClientCall) -> Any:
         # Record a copy: the flow may change its message after sending it.
