@@ -293,6 +293,12 @@ def write_file_atomically(disk: Disk, path: str, data: Buffer) -> None:
 
     Raises: `OSError`; the caller decides whether that is fatal.
     """
+    disk.rename(write_temporary_file(disk, path, data), path)
+    disk.fsync_directory(parent_of(path))
+
+
+def write_temporary_file(disk: Disk, path: str, data: Buffer) -> str:
+    """Writes and syncs a file that is to replace `path`, and returns its path. Raises: `OSError`."""
     temporary = path + ".tmp"
     file = disk.open(temporary, create=True)
     try:
@@ -301,8 +307,7 @@ def write_file_atomically(disk: Disk, path: str, data: Buffer) -> None:
         file.fdatasync()
     finally:
         file.close()
-    disk.rename(temporary, path)
-    disk.fsync_directory(parent_of(path))
+    return temporary
 
 
 def make_directory(disk: Disk, path: str) -> None:

@@ -23,6 +23,7 @@ detect it (`boot_ids.py`).
 import errno
 import struct
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import NoReturn
 
@@ -32,7 +33,7 @@ from raftcache.errors import Corruption, StorageFull, UnsupportedVersion
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import LogEnd
 from raftcache.raft.ready import HardState
-from raftcache.storage.fs.disk import Disk, DiskFile, read_file, write_file_atomically
+from raftcache.storage.fs.disk import Disk, DiskFile, parent_of, read_file, write_file_atomically, write_temporary_file
 from raftcache.storage.fs.file_header import check_format, check_owner
 from raftcache.storage.wal.format import NO_POSITION, WalPosition
 
@@ -144,8 +145,10 @@ class HardStateFiles:
         for path in damaged:
             # Replace the file atomically. `save` writes in place, and needs a file that exists and has its space.
             copy = paths.index(path)
+            data = _encode(newest, copy, cluster=cluster, node=node, incarnation=incarnation)
             try:
-                _create_copy(disk, path, _encode(newest, copy, cluster=cluster, node=node, incarnation=incarnation))
+                with closing(disk.open(paths[1 - copy])) as intact:
+                    write_file_atomically(disk, path, _padded(data, [intact]))
             except OSError as error:
                 fatal(f"{path}: repair failed: {error}")
         files = HardStateFiles(
@@ -165,7 +168,8 @@ class HardStateFiles:
         """Durably creates the two empty hard-state files of a new WAL. Raises: `OSError`."""
         empty = HardStateTable(sequence=1, watermark=NO_POSITION, states={})
         for copy, path in enumerate(hard_state_paths(directory)):
-            _create_copy(disk, path, _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation))
+            data = _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation)
+            write_file_atomically(disk, path, _padded(data, []))
 
     def get(self, replica: ReplicaId) -> HardState:
         """Returns the term and vote as last set, even if unsaved. An unknown replica has term 0 and no vote."""
@@ -242,13 +246,18 @@ class HardStateFiles:
             try:
                 if _begins_with(self._disk, path, data):
                     continue
-                _create_copy(self._disk, path, data)
+                self._disk.rename(write_temporary_file(self._disk, path, _padded(data, self._files)), path)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE):
                     continue  # until the next call
                 self._fatal(f"{path}: repair failed: {error}")
-            self._files[copy].close()
-            self._files[copy] = self._disk.open(path)
+            # The rest cannot be put off, because the next save must reach the file that a restart finds.
+            try:
+                self._files[copy].close()  # first, to free a descriptor
+                self._disk.fsync_directory(parent_of(path))
+                self._files[copy] = self._disk.open(path)
+            except OSError as error:
+                self._fatal(f"{path}: repair failed: {error}")
             repaired.append(path)
         return repaired
 
@@ -300,9 +309,9 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
     return newest, damaged
 
 
-def _create_copy(disk: Disk, path: str, data: bytes) -> None:
-    """Writes one copy atomically and durably, padded so that later saves succeed on a full disk."""
-    write_file_atomically(disk, path, data.ljust(RESERVE_BYTES, b"\0"))
+def _padded(data: bytes, existing: list[DiskFile]) -> bytes:
+    """Pads a new copy so that later saves succeed on a full disk. It keeps the space reserved in `existing` copies."""
+    return data.ljust(max([RESERVE_BYTES, *(file.size() for file in existing)]), b"\0")
 
 
 def _begins_with(disk: Disk, path: str, data: bytes) -> bool:

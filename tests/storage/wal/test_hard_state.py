@@ -1,7 +1,9 @@
 """The pair of hard-state files: no vote is ever forgotten, and what cannot be known is not guessed."""
 
+import errno
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -15,7 +17,7 @@ from raftcache.storage.wal.format import WalPosition
 from raftcache.storage.wal.hard_state import RESERVE_BYTES, HardStateFiles, hard_state_paths
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.properties import scaled
-from tests.framework.storage.log_model import CLUSTER, NODE, fatal
+from tests.framework.storage.log_model import CLUSTER, NODE, Fatal, fatal
 
 R1, R2 = ReplicaId(1), ReplicaId(2)
 VOTED = HardState(Term(5), R2)
@@ -227,3 +229,32 @@ def test_space_is_reserved_before_it_is_needed(replicas: int) -> None:
         files.set(ReplicaId(replica), VOTED)
     files.save(WalPosition(1))
     assert open_files(disk, directory).get(ReplicaId(replicas)) == VOTED
+
+
+@pytest.mark.parametrize("at_start", [False, True])
+def test_a_repaired_copy_keeps_its_reserved_space(at_start: bool) -> None:
+    """Otherwise a vote on a full disk would end the process."""
+    disk, directory = simulated()
+    files, path = create(disk, directory), hard_state_paths(directory)[0]
+    files.reserve(2000)
+    reserved = disk.open(path).size()
+    flip(disk, path, 0, 0)
+    assert [path] == (open_files(disk, directory).repaired if at_start else files.repair())
+    assert reserved == disk.open(path).size()
+
+
+@pytest.mark.parametrize("failing", ["fsync_directory", "open"])
+def test_a_repair_can_be_put_off_only_before_its_rename(failing: str) -> None:
+    """Afterwards a lack of descriptors is fatal, because votes would go to a file that a restart may not find."""
+    disk, directory = simulated()
+    files, rename = create(disk, directory), disk.rename
+    flip(disk, hard_state_paths(directory)[0], 0, 0)
+    disk.inject("pwrite", errno.ENOSPC, path_part=".tmp")
+    assert [] == files.repair()
+
+    def rename_and_run_out(source: str, target: str) -> None:
+        rename(source, target)
+        disk.inject(failing, errno.EMFILE)
+
+    with patch.object(disk, "rename", rename_and_run_out), pytest.raises(Fatal):
+        files.repair()
