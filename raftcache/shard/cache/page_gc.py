@@ -69,5 +69,5 @@ class PageGc:
 
     def _on_deleted(self, replica: Replica, outcome: Result | RaftCacheError) -> None:
         self._in_flight.discard(replica)
-        if not isinstance(outcome, RaftCacheError):
+        if not isinstance(outcome, RaftCacheError) and not self._registry.restoring:
             self._delete_some(replica)

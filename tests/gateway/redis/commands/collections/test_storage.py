@@ -352,3 +352,18 @@ def test_a_refused_call_frees_its_collections_at_once(in_script: bool) -> None:
         assert before == sum(isinstance(each, Collection) for each in gc.get_objects())
     finally:
         gc.enable()
+
+
+def test_the_deletion_of_pages_stops_when_a_restore_begins(servers: RedisServers) -> None:
+    """The deletion that is in flight is not followed by another."""
+    wire, leader = servers.connect(), servers.nodes.lead()
+    engine, replica = leader.engine, leader.replica()
+    fill(wire, b"gone", 3 * DELETED_AT_ONCE_MAX)
+    engine.page_gc._in_flight.add(replica)
+    wire.call("DEL gone")
+    step = CollectGarbage(replica.raft.term, replica.machine.first_keys(GARBAGE, 1), 1)
+    result = servers.nodes.ask(leader, step, shard=SHARD)
+    engine.registry.restoring = True
+    engine.page_gc._on_deleted(replica, result)
+    engine.registry.restoring = False
+    assert not engine.page_gc._in_flight
