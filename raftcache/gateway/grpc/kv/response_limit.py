@@ -31,7 +31,7 @@ def response_bytes_max(peer: Peer) -> int:
     """Returns the size of the largest response that the caller accepts, which is at least gRPC's default."""
     metadata = peer.metadata
     asked = str(metadata.get(_FIELD, ""))
-    if asked.isdecimal():
+    if asked.isdecimal() and len(asked) <= 20:  # enough for 64 bits; `int` refuses very long numbers
         return max(int(asked), RESPONSE_BYTES_DEFAULT)
     return RESPONSE_BYTES_DEFAULT
 

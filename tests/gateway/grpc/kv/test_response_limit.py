@@ -113,7 +113,7 @@ def test_every_page_of_a_scan_fits(size: int) -> None:
 
 def test_the_response_limit_is_never_below_the_grpc_default() -> None:
     """A caller's limit that is below gRPC's default, or is not a number, is ignored."""
-    for asked in ("", "many", "-1", "5"):
+    for asked in ("", "many", "-1", "5", "9" * 5000):
         peer = NobodyPeer()
         peer.metadata = {"raftcache-reply-bytes-max": asked}
         assert RESPONSE_BYTES_DEFAULT == response_bytes_max(peer)
