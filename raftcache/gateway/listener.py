@@ -235,19 +235,20 @@ class ClientLimiter:
         Returns False if the connection must be closed at once, because too many others are already being refused.
         """
         limits = self.limits
-        for count, limit, setting in (
+        count, limit, setting = max(
             (self.count_connections(), limits.connections_max, "limits.connections_max"),
             (descriptor, self.descriptors_max, "open files for clients; LimitNOFILE"),
-        ):
-            if count >= limit + REFUSED_CONNECTIONS_MAX or (count >= limit and not self._close_oldest_anonymous()):
-                error = Unavailable(
-                    f"this node has too many connections ({setting}: {limit}): use another node, or retry later",
-                    metadata={"setting": setting, "limit": str(limit)},
-                )
-                self.on_refused(connection.address, "", error.message)
-                if count >= limit + REFUSED_CONNECTIONS_MAX:
-                    return False
-                connection.refuse(error)
+            key=lambda usage: usage[0] - usage[1],
+        )
+        if count >= limit + REFUSED_CONNECTIONS_MAX or (count >= limit and not self._close_oldest_anonymous()):
+            error = Unavailable(
+                f"this node has too many connections ({setting}: {limit}): use another node, or retry later",
+                metadata={"setting": setting, "limit": str(limit)},
+            )
+            self.on_refused(connection.address, "", error.message)
+            if count >= limit + REFUSED_CONNECTIONS_MAX:
+                return False
+            connection.refuse(error)
         return True
 
     def _close_oldest_anonymous(self) -> bool:

@@ -4,12 +4,13 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.listener import ClientListener
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.net.tls import ClientPortTls
 from tests.framework.gateway.grpc_server import ServerHarness, put, serving, until
 from tests.framework.network.certificates import Authority
@@ -132,3 +133,13 @@ async def test_end_waits_for_the_last_client(bench: ServerHarness) -> None:
             assert b"the last answer" == await reader.read()
         writer.close()
         await until(lambda: not slow.connections)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("has_anonymous", [False, True])
+def test_a_connection_beyond_both_limits_costs_one_connection(has_anonymous: bool) -> None:
+    """It is refused once, or displaces one connection that has not signed in."""
+    listener = Mock(limits=Mock(connections_max=2), count_connections=lambda: 2, descriptors_max=9)
+    listener._close_oldest_anonymous.return_value, connection = has_anonymous, Mock()
+    assert ClientLimiter.admit_connection(listener, connection, 9)
+    assert (1, not has_anonymous) == (listener._close_oldest_anonymous.call_count, connection.refuse.call_count)
