@@ -111,7 +111,9 @@ class WriteSet:
         own = self.lifetime(ttl_ms, kind, entry)
         if not lease:
             return own
-        return Lifetime(own.expiry_ms, own.sliding_ms, lease) if ttl_ms or kind else Lifetime(0, 0, lease)
+        if not ttl_ms and (kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None)):
+            return Lifetime(0, 0, lease)
+        return Lifetime(own.expiry_ms, own.sliding_ms, lease)
 
     def require_lease(self, lease: int, requester: Requester) -> None:
         """Checks that `requester` may attach keys to `lease`, unless that is 0.
