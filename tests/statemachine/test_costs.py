@@ -17,6 +17,7 @@ from raftcache.statemachine.operations import (
     Increment,
     KeyOperation,
     Operation,
+    PickKey,
     Transaction,
 )
 from tests.framework.statemachine.strategies import COMMANDS, OPERATIONS
@@ -63,3 +64,9 @@ def test_reply_limit_of_a_transaction_is_that_of_its_larger_branch() -> None:
 def test_read_only_operations_do_not_grow_the_state(kind: type[Operation]) -> None:
     """No read-only operation counts as growing the state, so a full disk does not refuse it."""
     assert not kind.grows()
+
+
+def test_the_bounds_of_a_random_pick_count_as_request_bytes() -> None:
+    """They come from the prefixes that a user may read, which can be long."""
+    operation = PickKey(0, lo=LONG, hi=LONG)
+    assert len(encode_operation(operation)) <= operation.request_bytes()

@@ -18,7 +18,7 @@ from raftcache.statemachine.model.results import (
     Result,
 )
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.operation import KeyAccess, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
 
@@ -154,3 +154,6 @@ class PickKey(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"")
