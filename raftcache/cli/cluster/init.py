@@ -178,7 +178,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
         )
     found = sum(bool(shard.ranges) for shard in cluster.shards)
     if request.shards not in (0, found):
-        note(f"the cluster has {plural(found, 'shard')}, not {request.shards}; that cannot be changed")
+        note(f"the cluster has {plural(found, 'shard')}, not {request.shards}; `raftcache shard split` adds shards")
     if request.replicas not in (0, count := int(cluster.settings.get("replicas", "3"))):
         note(f"the replica count is {count}; `raftcache cluster set replicas {request.replicas}` changes it")
     if request.for_restore and not any(job.kind == "restore" for job in cluster.jobs):

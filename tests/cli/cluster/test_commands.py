@@ -338,7 +338,7 @@ def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAd
     result = run("init", "--endpoint", admin.address, "--peers", peers, "-o", "json")
     assert {"schema": "raftcache.init/v1", "cluster": str(CLUSTER), "made": False} == json.loads(result.stdout)
     result = run("init", "--endpoint", admin.address, "--peers", peers, "--shards", "5")
-    assert (ExitCode.OK, "the cluster has 1 shard, not 5; that cannot be changed\n") == (
+    assert (ExitCode.OK, "the cluster has 1 shard, not 5; `raftcache shard split` adds shards\n") == (
         result.exit_code,
         result.stderr,
     )
