@@ -166,12 +166,12 @@ class RootGroup(click.Group):
                 path.append(rest.pop(0))
             elif not rest[0].startswith("-") and not ctx.resilient_parsing:
                 raise _unknown_command(ctx, path, rest)
-        if path in (["help"], ["debug", "version"]):
+        if path in (["help"], ["debug", "version"]) or (shared and _is_in_shell()):
             # A shell passes its options to every command, also to those that use no cluster.
             own = {name for parameter in (command.params if command else ()) for name in parameter.opts}
             shared = [option for option in shared if option[0].partition("=")[0] in own]
         elif command is not None and all(parameter.name != "namespace" for parameter in command.params):
-            # A shell in a namespace also runs commands that have no keys.
+            # An alias with a namespace also runs commands that have no keys.
             shared = [option for option in shared if not option[0].startswith("--namespace")]
         return [*path, *(word for option in shared for word in option), *rest] if path else rest
 
@@ -202,6 +202,13 @@ class RootGroup(click.Group):
         except (KeyboardInterrupt, click.Abort):
             click.echo("raftcache: interrupted", err=True)
             ctx.exit(ExitCode.INTERRUPTED)
+
+
+def _is_in_shell() -> bool:
+    """Returns whether the command is a line of `raftcache shell`."""
+    from raftcache.cli.toolkit import connect
+
+    return connect.shell_clients is not None
 
 
 def _import_command(place: str) -> click.Command:

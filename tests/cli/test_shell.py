@@ -141,3 +141,10 @@ def test_a_password_is_asked_for_once(run: Run, admin: FakeAdmin, monkeypatch: p
     monkeypatch.setattr(click, "prompt", lambda text, **_: prompts.append(text) or "hunter2")
     result = run("shell", "--endpoint", admin.address, "--user", "ada", "--allow-plaintext", input="status\nstatus\n")
     assert (0, ["Password of ada"], None) == (result.exit_code, prompts, target.typed_passwords)
+
+
+@pytest.mark.usefixtures("state_home")
+def test_a_command_gets_only_those_options_of_the_shell_that_it_has(run: Run, admin: FakeAdmin) -> None:
+    """Outside a shell, an option that the command lacks is still an error."""
+    assert ExitCode.OK == run("shell", "--endpoints", admin.address, input="config show\n").exit_code
+    assert ExitCode.USAGE == run("--endpoints", admin.address, "config", "show").exit_code
