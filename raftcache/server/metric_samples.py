@@ -135,5 +135,6 @@ def _sample_peers(network: PeerNetwork) -> list[PeerSample]:
 
 
 def _count_keys_on_leaders(engine: Engine, namespace: int) -> int:
-    """Returns the number of keys in `namespace`, summed over the shards that this node leads."""
-    return sum(each.machine.keys_in(namespace) for each in engine.replicas.values() if each.machine and each.is_leader)
+    """Returns the number of keys in `namespace`, summed over the open shards that this node leads."""
+    led = [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]
+    return sum(machine.keys_in(namespace) for machine in led)

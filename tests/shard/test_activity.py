@@ -5,7 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.server.metric_samples import sample_node
+from raftcache.server.metric_samples import _count_keys_on_leaders, sample_node
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.operations import Put
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.gateway.redis_servers import RedisServers
@@ -55,3 +56,10 @@ def test_removed_keys_count_once_whoever_leads_or_restarts() -> None:
 
     administer(nodes, nodes[1].administration.namespaces.drop("small"))
     nodes.until(lambda: number not in nodes[1].server.env.activity.by_namespace, "the counters to be freed")
+
+
+def test_leases_count_once_during_a_split() -> None:
+    """A filling child and a closed parent hold copies of the leases of an open shard."""
+    machine = Mock(keys_in=lambda _: 3)
+    replicas = {number: Mock(machine=machine, is_leader=True, is_open=number == 1) for number in (1, 2)}
+    assert 3 == _count_keys_on_leaders(Mock(replicas=replicas), LEASES)
