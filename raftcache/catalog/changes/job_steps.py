@@ -431,6 +431,10 @@ class JobStepper:
         self.metadata = with_split_begun(metadata, spec, job.id, in_slot_order(metadata, placement, spec.at))
         for node in {node for nodes in placement for node in nodes}:
             self._budget.reserve(spec.shard, node)
+        self._emptiest_node = self._budget.emptiest(self._eligible_nodes)
+        for child in map(ShardId, range(metadata.next_shard, self.metadata.next_shard)):
+            for placed in self.metadata.shards[child].replicas:
+                self._shards_by_node[placed.node].append(child)
         return job.with_progress(now_ms, left=PERCENT, waits_for="the two new shards to start")
 
     def _split_obstacle(self, parent: ShardMetadata) -> str:

@@ -234,3 +234,14 @@ def test_shard_ids_never_outgrow_session_ids() -> None:
     assert SHARD_ID_MAX == split_of(step(submit(replace(cluster(), next_shard=SHARD_ID_MAX - 1)))).children[1]
     with pytest.raises(PreconditionFailed, match="used up its shard ids"):
         submit(replace(cluster(), next_shard=SHARD_ID_MAX))
+
+
+def test_a_split_waits_for_children_that_came_to_its_nodes_in_the_same_step() -> None:
+    """The two parents share no node, but a child of the first goes to the nodes of the second."""
+    metadata = cluster(joined=3, shards=2)
+    other = metadata.shards[ShardId(2)]
+    other = replace(other, replicas=tuple(replace(each, node=NodeId(each.node + 3)) for each in other.replicas))
+    metadata = replace(metadata, shards=metadata.shards | {other.shard: other})
+    metadata = step(submit(submit(metadata), SplitSpec(other.shard, Slot(10_000))))
+    assert max(map(max, nodes_of_children(metadata))) > 3
+    assert metadata.shards[other.shard].change is None
