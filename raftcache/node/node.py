@@ -374,8 +374,14 @@ class Node:
             raise InvalidRequest(f"node {self.node} is not in the metadata of cluster {metadata.cluster}")
         if self._init_running or self.initializing_cluster is not None:
             raise Unavailable(f"an init of node {self.node} is in progress; try again when it is done")
-        for _ in self._enter_cluster(metadata, self._files.open_wal(metadata.cluster, fresh=True)):
-            continue
+        wal = self._files.open_wal(metadata.cluster, fresh=True)
+        try:
+            for _ in self._enter_cluster(metadata, wal):
+                continue
+        except Exception:
+            if self.engine is None:
+                wal.close()
+            raise
 
     def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
         """Durably makes this node a member, and opens one replica per step.

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from raftcache.errors import (
     InvalidRequest,
     PreconditionFailed,
     RaftCacheError,
+    StorageFull,
     Unavailable,
 )
 from raftcache.ids import ClusterId, NodeId
@@ -450,6 +452,19 @@ def test_metadata_that_does_not_name_the_node_makes_it_no_member() -> None:
     with pytest.raises(InvalidRequest):
         call_rpc(newcomer.server, JOIN_CLUSTER.number, payload)
     assert newcomer.server.cluster is None
+
+
+def test_a_join_on_a_full_disk_closes_its_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Invitations are repeated, so each would leak the log's descriptors and disk space."""
+    _nodes, member, newcomer = member_and_stranger()
+    assert newcomer.server is not None
+    metadata, files = member.engine.metadata, Mock(save_metadata=lambda _: False)
+    entry = replace(metadata.nodes[member.node], node=newcomer.node, name="new")
+    metadata = replace(metadata, nodes=metadata.nodes | {entry.node: entry})
+    monkeypatch.setattr(newcomer.server, "_files", files)
+    with pytest.raises(StorageFull):
+        call_rpc(newcomer.server, JOIN_CLUSTER.number, (7).to_bytes(8, "little") + metadata.encode())
+    files.open_wal.return_value.close.assert_called_once()
 
 
 def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
