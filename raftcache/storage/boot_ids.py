@@ -35,7 +35,7 @@ BOOT_IDS_MAX = 50_000
 """The most boot ids that are remembered, about 2 MB. A node that crashes every second needs half a day to fill them."""
 
 DISOWNED_MAX = 1_000
-"""The most boot ids of copies that are remembered. A copy that runs in production may add one with each restart."""
+"""The most boot ids of copies that are remembered. A copy that stays in use may add one each time it restarts."""
 
 DiskProgress = tuple[int, int, int]
 """How far a node's disk is known to be: its boot id, its durable WAL position, and its number of hard-state saves."""

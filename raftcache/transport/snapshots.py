@@ -491,14 +491,13 @@ async def _send_chunks(
     loop = asyncio.get_running_loop()
     settings, clock = local.settings, local.clock
     due_ns = clock.monotonic_ns()
-    sent, checksum = 0, 0
+    checksum = 0
     chunk = await _await_uninterrupted(loop.run_in_executor(None, source.chunk))
     while chunk:
         following = loop.run_in_executor(None, source.chunk)
         try:
             for lo in range(0, len(chunk), frame_bytes_max):
                 _write(writer, FrameType.SNAPSHOT_CHUNK, chunk[lo : lo + frame_bytes_max])
-            sent += len(chunk)
             checksum = crc32c(chunk, checksum)
             async with asyncio.timeout(settings.snapshot_stall_ms / 1000):
                 await writer.drain()

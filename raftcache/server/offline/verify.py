@@ -138,12 +138,7 @@ class DataDirectoryCheck:
         with self._catch_damage(f"{self._path}/{LOG}", DamageVerdict.NEEDS_REPLACING):
             log = survey_log(self._path)
             for damage in log.damage:
-                spare_copy = log.hard_states is not None and "hard_state" in damage.path.rpartition("/")[2]
-                verdict = (
-                    DamageVerdict.REPAIRS_ITSELF
-                    if log.hard_states is not None or spare_copy
-                    else DamageVerdict.NEEDS_REPLACING
-                )
+                verdict = DamageVerdict.REPAIRS_ITSELF if log.hard_states is not None else DamageVerdict.NEEDS_REPLACING
                 self._record_damage(damage.path, str(damage), verdict)
         return log
 

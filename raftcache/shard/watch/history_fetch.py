@@ -1,8 +1,6 @@
 """Fetches pages of watch history from other nodes, for a shard that has no replica here, or whose local history begins
 too late.
 
-    page      changes, each:  kind u8 | namespace u32 | revision u64 | three lengths u32 | key | old | new
-
 Rules of this file:
 - the watching node pulls, so the serving node queues no events. A request that finds no new changes waits for some, at
   most until the next tick;

@@ -14,8 +14,7 @@ Rules of this file:
   nothing.
 - The commands of an ended session get SESSION_EXPIRED, and are never applied as if they were new.
 - Refusals are cached like other replies. Otherwise a late duplicate could be applied after the client was told that the
-  command failed. Not cached are refusals by the session itself, and those after which the client must retry, such as
-  WRONG_SHARD.
+  command failed. Not cached are refusals by the session itself, those by a shard that is not open, and UNAVAILABLE.
 - These rules decide state, and so cannot change. A leader avoids their bad choices by closing sessions early, with
   ordinary commands: see `SessionTable.to_close`.
 - Sessions live in memory. A flush writes the changed ones to records, whose content depends only on the log and not on
