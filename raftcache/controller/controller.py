@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.balancer import Balancer, ReceiverInfo
 from raftcache.controller.job_runner import JobRunner
 from raftcache.controller.node_replacement import NodeReplacement
@@ -17,7 +18,6 @@ from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.request import ReplySink, Request
-from raftcache.shard.settings import MS
 
 
 @dataclass(slots=True)
@@ -125,7 +125,7 @@ class Controller:
         if catalog is None:
             self._away_ms = {}
             return
-        passed_ms = self._env.settings.raft.tick_ns // MS if catalog.raft.leader != NO_REPLICA else 0
+        passed_ms = self._env.settings.raft.tick_ns // NS_PER_MS if catalog.raft.leader != NO_REPLICA else 0
         self._away_ms = {
             node: self._away_ms.get(node, 0) + passed_ms
             for node in self._registry.metadata.nodes

@@ -15,6 +15,7 @@ from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.jobs import DrainSpec, Job
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.catalog.shard_change import ClosedShard
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.balancer import ReceiverInfo
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
@@ -23,11 +24,10 @@ from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.rpc.declaration import Rpc
-from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS: Final = 2
 """The ticks between two steps of the open jobs. Leaders advance their membership changes as often."""
-GIVE_UP_AFTER_NS: Final = 60_000 * MS
+GIVE_UP_AFTER_NS: Final = 60_000 * NS_PER_MS
 """How long the receiving node of a move may be down, full, stuck or unreachable from the shard's leader before the move
 is given up. A restart takes less.
 """
@@ -151,7 +151,7 @@ class JobRunner:
             dead={
                 node
                 for node, since_ns in self._away_since_ns.items()
-                if now_ns - since_ns >= metadata.settings.heal_after_ms * MS
+                if now_ns - since_ns >= metadata.settings.heal_after_ms * NS_PER_MS
             },
             retention_over=self._retention_over(metadata, full, now_ns),
             failing_voters=receivers.failing_voters,
@@ -170,7 +170,7 @@ class JobRunner:
                 nodes = [placed.node for placed in shard.replicas]
                 if any(node in full or metadata.nodes[node].state is NodeState.LEAVING for node in nodes):
                     retention_ms = min(retention_ms, SHORT_RETENTION_MS)
-                if now_ns - since_ns >= retention_ms * MS:
+                if now_ns - since_ns >= retention_ms * NS_PER_MS:
                     over.add(shard.shard)
         return over
 

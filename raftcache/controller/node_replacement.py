@@ -10,6 +10,7 @@ from raftcache.catalog.changes.node_replacement import is_automatic_successor, i
 from raftcache.catalog.jobs import JobOrigin
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState
 from raftcache.catalog.node_identity import NodeIdentity
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import IdentityMismatch, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.net.addresses import parse_address
@@ -18,11 +19,10 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument, pack_document
 from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE, JOIN_CLUSTER
 from raftcache.shard.rpc.endpoint import ignore_response
-from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS = 5
 """The number of ticks between two searches for new nodes at the addresses of members."""
-RPC_TIMEOUT_NS = 2_000 * MS
+RPC_TIMEOUT_NS = 2_000 * NS_PER_MS
 
 
 class NodeReplacement:

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.quota_shares import QuotaClaim, ideal_shares, next_shares, scaled_share
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
@@ -34,7 +35,6 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NamespaceUsageReport
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE, SlotRanges, is_pinned
 from raftcache.statemachine.operations import SetNamespaces
 from raftcache.statemachine.tables.namespaces import (
@@ -61,7 +61,7 @@ finishes a namespace first.
 """
 SHARDS_PER_STEP: Final = 128
 """The number of shards whose allocations are compared and sent in one event-loop iteration."""
-RPC_TIMEOUT_NS: Final = 1_000 * MS
+RPC_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
 
 
 @dataclass(slots=True, eq=False)

@@ -15,6 +15,7 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceList
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.quota_shares import scaled_share
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
@@ -26,17 +27,16 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.rpc.messages import ADOPT_NAMESPACES, AdoptingShards, SuspendedPart
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.operations import InternalResult, SetNamespaces
 from raftcache.statemachine.tables.leases import locked_for_ms
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 
-ADOPTION_TIMEOUT_NS: Final = 4_000 * MS
+ADOPTION_TIMEOUT_NS: Final = 4_000 * NS_PER_MS
 """How long an admin call waits for the shards. It outlasts an election, or a delegation of the client cache."""
-SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * MS
-ALLOCATOR_TIMEOUT_NS: Final = 2_000 * MS
+SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * NS_PER_MS
+ALLOCATOR_TIMEOUT_NS: Final = 2_000 * NS_PER_MS
 """How long a leader leaves a changed limit to the `QuotaAllocator`, which divides it by usage and so evicts less."""
 PROPOSALS_MAX: Final = 128
 """The most lists that this node has in flight, which bounds the work of one turn."""

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from raftcache.clock import NS_PER_MS
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
@@ -13,7 +14,6 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import is_pinned
 
 ROLE_NAMES: Final = {
@@ -185,7 +185,7 @@ def node_status(
         build=build,
         feature_level=NEWEST,
         started_ms=started_ms,
-        election_timeout_ms=env.settings.raft.election_timeout_ns // MS,
+        election_timeout_ms=env.settings.raft.election_timeout_ns // NS_PER_MS,
         free_bytes=engine.space_guard.free_bytes(),
         memory_short=5 * (env.memory_free() - reserve) < env.settings.limits.memory_bytes_max - reserve,
         cpu_percent=engine.load_reporter.cpu_percent,
@@ -194,9 +194,9 @@ def node_status(
         log_damage=engine.log_repair.problem,
         log_blocked=bool(engine.log.starved_reason) or engine.wal.full or latency.pending_ns() >= STUCK_NS,
         snapshot_failures=engine.snapshots.failures(),
-        log_latency_ms=latency.current_ns() // MS,
-        advertised_log_latency_ms=latency.report().current_ns // MS,
-        outpaced_latency_ms=latency.steady_ns() // MS if latency.outpaced else 0,
+        log_latency_ms=latency.current_ns() // NS_PER_MS,
+        advertised_log_latency_ms=latency.report().current_ns // NS_PER_MS,
+        outpaced_latency_ms=latency.steady_ns() // NS_PER_MS if latency.outpaced else 0,
         refused_peers=network.refusals(),
         unreachable_peers=unreachable if env.timers.now >= CONNECT_TICKS else None,
         displaced_peers=[node for node in peers if network.is_address_taken(node)],

@@ -4,8 +4,6 @@ from dataclasses import dataclass, field
 
 from raftcache.config.settings import LimitsSection, RaftSection, StorageSection
 
-MS = 1_000_000
-"""Nanoseconds in a millisecond."""
 MIB = 1 << 20
 
 

@@ -8,11 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import NodeId, ShardId
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request
-from raftcache.shard.settings import MS, EngineSettings
+from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put
 from tests.simulation.faults.plan import draw_plan
@@ -46,7 +47,7 @@ class Shard:
 
     def pass_ms(self, duration_ms: int) -> None:
         """Real time passes, on all nodes."""
-        self.world.run_until(self.world.now_ns + duration_ms * MS)
+        self.world.run_until(self.world.now_ns + duration_ms * NS_PER_MS)
 
     def leader(self) -> tuple[NodeId, Replica]:
         """The node that leads, and its replica."""
@@ -63,7 +64,7 @@ class Shard:
         host = self.world.nodes[number].server
         assert host is not None
         responses = Responses()
-        host.submit([Request(None, Put(KEY, b"v"), slot_of(KEY), self.world.now_ns + 3_000 * MS)], responses)
+        host.submit([Request(None, Put(KEY, b"v"), slot_of(KEY), self.world.now_ns + 3_000 * NS_PER_MS)], responses)
         self.pass_ms(500)
         assert 1 == len(responses.replies), responses.replies
         assert not isinstance(responses.replies[0].result, Exception), responses.replies
@@ -82,7 +83,7 @@ def test_shard_time_runs_on_when_the_leaders_clock_is_set(jump_ms: int) -> None:
     clock.jump_wall_ms(jump_ms)
     shard.pass_ms(10_000)
     # Simulated clocks drift: the leader's own counts.
-    by_the_leader_ms = (clock.monotonic_ns() - began_ns) // MS
+    by_the_leader_ms = (clock.monotonic_ns() - began_ns) // NS_PER_MS
     passed_ms = shard.time_ms() - before_ms
     assert by_the_leader_ms <= passed_ms <= by_the_leader_ms + 1_000
 

@@ -7,8 +7,8 @@ import hashlib
 import traceback
 from dataclasses import dataclass, field
 
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.job_runner import GIVE_UP_AFTER_NS
-from raftcache.shard.settings import MS
 from tests.simulation.checkers.convergence import miscounted, not_converged, run_until
 from tests.simulation.checkers.history import violations
 from tests.simulation.checkers.liveness import heal_a_majority
@@ -90,7 +90,7 @@ def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
         world.fail(kind, f"{type(error).__name__}: {error}\n{where}")
     verdict.problems = world.problems
     verdict.events = world.events
-    verdict.simulated_ms = world.now_ns // MS
+    verdict.simulated_ms = world.now_ns // NS_PER_MS
     verdict.acknowledged = sum(event.client != READER for event in actors.history.acknowledged())
     verdict.unknown = sum(event.status == "unknown" for event in actors.history.events)
     verdict.increments = sum(counter.acknowledged for counter in actors.counters)
@@ -147,7 +147,7 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     world.start()
     actors.start()
     inject(world)
-    world.run_until(world.plan.safety_ms * MS)
+    world.run_until(world.plan.safety_ms * NS_PER_MS)
     if world.problems:
         return
     if world.plan.budget == "beyond":
@@ -155,14 +155,14 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
         return
     verdict.live_ms = heal_a_majority(world)
     # A split that waits for a lost node is given up after a minute, and only then can its shard be healed.
-    heal_ms = HEAL_MS + (GIVE_UP_AFTER_NS // MS if world.plan.split_every_ms else 0)
+    heal_ms = HEAL_MS + (GIVE_UP_AFTER_NS // NS_PER_MS if world.plan.split_every_ms else 0)
     if (
         world.plan.planner
         and run_until(world, lambda: not unhealed(world), bound_ms=heal_ms) < 0
         and not world.problems
     ):
         world.fail("healing", "; ".join(unhealed(world)))
-    world.run_until(world.now_ns + MOMENT_MS * MS)
+    world.run_until(world.now_ns + MOMENT_MS * NS_PER_MS)
     if world.problems:
         return
     world.ends = True
@@ -170,7 +170,7 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     if world.plan.restless:
         _catch_up(world)
     else:
-        world.run_until(world.now_ns + MOMENT_MS * MS)
+        world.run_until(world.now_ns + MOMENT_MS * NS_PER_MS)
     actors.stop()
     # Automatic splits wait until all nodes are up, and then run one after the other. A rate limit stretches one
     # attempt of a split to some 15 s, and a new leader begins it again.
@@ -198,13 +198,13 @@ def _hope(world: World, actors: _Actors) -> None:
     """Finishes a run whose damage exceeded the budget. Nothing has to heal, but every reply must be correct."""
     world.ends = True
     world.heal(frozenset(world.nodes))
-    world.run_until(world.now_ns + HOPE_MS * MS)
+    world.run_until(world.now_ns + HOPE_MS * NS_PER_MS)
     engines = [node.engine for node in world.nodes.values() if node.engine is not None]
     led = {replica.shard for engine in engines for replica in engine.replicas.values() if replica.is_leader}
     if not led.issuperset([0, *world.splits.owners()]):
         world.checker.count("worlds with a stopped shard")
     actors.stop()
-    world.run_until(world.now_ns + world.plan.client_timeout_ms * MS)
+    world.run_until(world.now_ns + world.plan.client_timeout_ms * NS_PER_MS)
     if not world.problems and (found := violations(actors.history)):
         world.fail("linearizability", f"{found[0]} ({len(found)} in all)")
     actors.check_features()

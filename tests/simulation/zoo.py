@@ -33,6 +33,7 @@ from raftcache.catalog.shard_change import Split
 from raftcache.cli.backup import save
 from raftcache.client.local_cache.protocol import CacheProtocol
 from raftcache.client.local_cache.store import CopyStore, HeldDelegation
+from raftcache.clock import NS_PER_MS
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
@@ -89,7 +90,6 @@ from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.routing import router
 from raftcache.shard.routing.router import Router
-from raftcache.shard.settings import MS
 from raftcache.shard.split.copy import ShardCopy
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.checkpoints import Checkpointer
@@ -1600,7 +1600,7 @@ def lapsed_delegation_extended(patch: Patches) -> None:
                 self.copies.acknowledge(delegation, delegation.recalls_sent, now_ns)
                 for key in list(delegation.keys):
                     self.copies.drop(delegation, key)
-                delegation.expires_ns = now_ns + self._duration_ms * MS
+                delegation.expires_ns = now_ns + self._duration_ms * NS_PER_MS
         original(self, now_ns)
 
     original = patch.set(CacheLeader, "tick", tick)

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from faults.checkers.linearizability.calls import by_key, judged_by_key
 from faults.checkers.verdict import Budget, Verdict, ok, unknown
 from faults.history import Op
+from raftcache.clock import NS_PER_MS
 
-MS = 1_000_000
-ROUNDING_NS = 2 * MS
-LATE_NS_MAX = 30_000 * MS
+ROUNDING_NS = 2 * NS_PER_MS
+LATE_NS_MAX = 30_000 * NS_PER_MS
 """How late a key may expire. A shard's clock may lose the time without a majority, and no fault lasts this long."""
 
 
@@ -33,7 +33,7 @@ def _judge(ops: Sequence[Op]) -> tuple[str, list[Op]] | None:
     if write is None:
         return None
     assert isinstance(write.argument, Mapping), write
-    ttl_ns, sliding = int(str(write.argument["ttl_ms"])) * MS, write.argument["sliding"]
+    ttl_ns, sliding = int(str(write.argument["ttl_ms"])) * NS_PER_MS, write.argument["sliding"]
     reads = [op for op in ops if op.op == "read" and op.ok and op.start_ns > write.end]
     hit = max((op for op in reads if op.result is not None), key=lambda op: op.start_ns, default=None)
     miss = min((op for op in reads if op.result is None), key=lambda op: op.end, default=None)

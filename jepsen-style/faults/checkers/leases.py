@@ -8,10 +8,11 @@ with their tokens.
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
-from faults.checkers.expiry import LATE_NS_MAX, MS, ROUNDING_NS
+from faults.checkers.expiry import LATE_NS_MAX, ROUNDING_NS
 from faults.checkers.linearizability.calls import NEVER, by_key, judged_by_key
 from faults.checkers.verdict import Verdict, ok, unknown
 from faults.history import Json, Op
+from raftcache.clock import NS_PER_MS
 
 Finding = tuple[str, list[Op]] | None
 
@@ -45,7 +46,9 @@ def _number(facts: Json, name: str) -> int:
 def _promised(ops: Sequence[Op]) -> float:
     """Returns the time in nanoseconds until which the lease of these operations is certainly alive."""
     renewals = [op for op in ops if op.ok and op.op in ("grant", "lock", "keep_alive")]
-    until = max((op.start_ns + _number(op.argument, "ttl_ms") * MS - ROUNDING_NS for op in renewals), default=-NEVER)
+    until = max(
+        (op.start_ns + _number(op.argument, "ttl_ms") * NS_PER_MS - ROUNDING_NS for op in renewals), default=-NEVER
+    )
     return min([until, *(op.start_ns for op in ops if op.op == "revoke" and op.status != "fail")])
 
 
@@ -72,7 +75,7 @@ def _judge_lease(ops: Sequence[Op]) -> Finding:
         return "a lease came back", [miss, hit]
     if miss is not None and miss.end < _promised(ops):
         return "a lease ended early", [*renewals, miss]
-    if all(hit.start_ns > op.end + _number(op.argument, "ttl_ms") * MS + LATE_NS_MAX for op in renewals):
+    if all(hit.start_ns > op.end + _number(op.argument, "ttl_ms") * NS_PER_MS + LATE_NS_MAX for op in renewals):
         return "a lease has long outlived its TTL", [*renewals, hit]
     return None
 

@@ -11,14 +11,13 @@ from itertools import accumulate, pairwise
 
 from faults.history import Op
 from faults.report.facts import NemesisEvent, RunFacts
+from raftcache.clock import NS_PER_SECOND
 
-SECOND = 1_000_000_000
-
-SILENCE_MIN_NS = SECOND // 4
+SILENCE_MIN_NS = NS_PER_SECOND // 4
 """Shorter pauses are no outage: an operation on a busy machine takes milliseconds, an election a second."""
-REST_NS = SECOND // 2
+REST_NS = NS_PER_SECOND // 2
 """The longest pause between a refusal and the next attempt during which a client still counts as waiting."""
-AFTERMATH_NS = 5 * SECOND
+AFTERMATH_NS = 5 * NS_PER_SECOND
 """A silence that begins this soon after a fault was healed still belongs to it."""
 
 
@@ -31,7 +30,7 @@ class Span:
 
     def seconds(self, moment_ns: float) -> float:
         """Returns the seconds from the start of the run to a moment."""
-        return (moment_ns - self.start_ns) / SECOND
+        return (moment_ns - self.start_ns) / NS_PER_SECOND
 
     @property
     def length(self) -> float:
@@ -50,7 +49,7 @@ class Silence:
 
     @property
     def seconds(self) -> float:
-        return (self.end_ns - self.start_ns) / SECOND
+        return (self.end_ns - self.start_ns) / NS_PER_SECOND
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +74,7 @@ def span_of(run: RunFacts) -> Span:
     times = [op.start_ns for op in run.history] + [op.end_ns for op in run.history if op.end_ns is not None]
     for event in events_of(run):
         times += [event.start_ns, event.start_ns if event.end_ns is None else event.end_ns]
-    return Span(min(times), max(times)) if times else Span(0, SECOND)
+    return Span(min(times), max(times)) if times else Span(0, NS_PER_SECOND)
 
 
 def events_of(run: RunFacts) -> list[NemesisEvent]:
@@ -140,7 +139,7 @@ def together(found: Sequence[Silence]) -> list[list[Silence]]:
     groups: list[list[Silence]] = []
     for silence in found:
         for group in groups:
-            if abs(group[0].start_ns - silence.start_ns) < SECOND and all(
+            if abs(group[0].start_ns - silence.start_ns) < NS_PER_SECOND and all(
                 silence.shard != each.shard for each in group
             ):
                 group.append(silence)
@@ -178,7 +177,7 @@ def recoveries(run: RunFacts, found: Sequence[Silence]) -> list[Recovery]:
             for event in events
             if event.name == name
         ]
-        seconds = sum(end - start for start, end in mine) / SECOND
+        seconds = sum(end - start for start, end in mine) / NS_PER_SECOND
         count = sum(bisect_left(answered, end) - bisect_left(answered, start) for start, end in mine)
         recovered = sorted(
             max((_first_answer(ops, end) for ops in by_start), default=0.0) for _, end in mine if end < span.end_ns
@@ -195,7 +194,9 @@ def recoveries(run: RunFacts, found: Sequence[Silence]) -> list[Recovery]:
 
 def _first_answer(ops: Sequence[tuple[int, int]], healed: int) -> float:
     position = bisect_left(ops, (healed, 0))
-    return (min(end for _, end in ops[position : position + 20]) - healed) / SECOND if position < len(ops) else 0.0
+    return (
+        (min(end for _, end in ops[position : position + 20]) - healed) / NS_PER_SECOND if position < len(ops) else 0.0
+    )
 
 
 def quantile(values: Sequence[float], share: float) -> float:

@@ -10,9 +10,10 @@ from pathlib import Path
 
 from faults.checkers.verdict import Kind, combine
 from faults.report import svg
-from faults.report.availability import SECOND, events_of, silences, span_of
+from faults.report.availability import events_of, silences, span_of
 from faults.report.facts import RunFacts
 from faults.report.page import MARKS, document
+from raftcache.clock import NS_PER_SECOND
 
 WIDTH, HEIGHT = 300.0, 34.0
 BUCKETS = 75
@@ -119,5 +120,5 @@ def _shape(run: RunFacts) -> str:
     for silence in silences(run):
         left, right = x(silence.start_ns), x(silence.end_ns)
         shapes.append(svg.rect(left, HEIGHT - 4, max(right - left, 1.5), 4, "silence"))
-    seconds = (span.end_ns - span.start_ns) / SECOND
+    seconds = (span.end_ns - span.start_ns) / NS_PER_SECOND
     return svg.figure(WIDTH, HEIGHT, shapes, f"{seconds:.0f} s, at most {per_second:,.0f} answers a second")

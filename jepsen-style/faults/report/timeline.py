@@ -9,8 +9,9 @@ from math import log10
 
 from faults.history import Op
 from faults.report import svg
-from faults.report.availability import SECOND, Silence, Span, events_of, quantile, shards_of, span_of
+from faults.report.availability import Silence, Span, events_of, quantile, shards_of, span_of
 from faults.report.facts import NemesisEvent, RunFacts
+from raftcache.clock import NS_PER_SECOND
 
 WIDTH = 1180
 GUTTER = 168
@@ -18,7 +19,7 @@ GUTTER = 168
 RIGHT = WIDTH - 12
 BUCKETS = 160
 """The most time buckets of a chart. A short run has fewer, so that each lasts at least `BUCKET_MIN_NS`."""
-BUCKET_MIN_NS = SECOND // 5
+BUCKET_MIN_NS = NS_PER_SECOND // 5
 DOTS_MAX = 6_000
 """The most operations of one status that are drawn as dots. If there are more, every n-th is drawn."""
 LANES_MAX = 14
@@ -89,7 +90,7 @@ def _faults(canvas: _Canvas, hues: dict[str, str]) -> None:
     for event, hue in canvas.columns:
         end = canvas.span.end_ns if event.end_ns is None else event.end_ns
         start_x, end_x = canvas.x(event.start_ns), canvas.x(end)
-        seconds = (end - event.start_ns) / SECOND
+        seconds = (end - event.start_ns) / NS_PER_SECOND
         title = f"{event.name}: {event.detail}\nfrom {canvas.span.seconds(event.start_ns):.2f} s, for {seconds:.2f} s"
         y = top + 20 * lane[event.name]
         canvas.shapes.append(
@@ -119,7 +120,7 @@ def _throughput(canvas: _Canvas, history: Sequence[Op]) -> None:
     rates = {status: [0.0] * count for status in ("ok", "fail", "info")}
     for op in history:
         bucket = min(int((_moment(op) - canvas.span.start_ns) / width), count - 1)
-        rates[op.status][bucket] += SECOND / width
+        rates[op.status][bucket] += NS_PER_SECOND / width
     peak = max((sum(rates[status][bucket] for status in rates) for bucket in range(count)), default=0.0) or 1.0
 
     def place(bucket: int, rate: float) -> tuple[float, float]:
@@ -251,7 +252,7 @@ def _wrong(canvas: _Canvas, run: RunFacts) -> None:
 def _axis(canvas: _Canvas) -> None:
     y = canvas.y - 6
     for second in svg.ticks(canvas.span.length, 10):
-        x = canvas.x(canvas.span.start_ns + second * SECOND)
+        x = canvas.x(canvas.span.start_ns + second * NS_PER_SECOND)
         anchor = "end" if x > RIGHT - 10 else "middle"
         canvas.shapes.append(svg.text(x, y + 8, f"{second:g} s", "tick", anchor=anchor))
     canvas.y += 14

@@ -23,9 +23,9 @@ from dataclasses import dataclass, fields
 from random import Random
 from typing import cast
 
+from raftcache.clock import NS_PER_SECOND
 from tests.framework.processes.ports import free_port
 
-NS_PER_SECOND = 1_000_000_000
 QUEUED_BYTES_MAX = 1 << 20
 """The most delayed bytes in one direction of one connection. Beyond that, the proxy stops reading."""
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from faults.checkers.expiry import MS, check_expiry
+from faults.checkers.expiry import check_expiry
 from faults.history import Op
+from raftcache.clock import NS_PER_MS
 
 
 @pytest.mark.parametrize(
@@ -20,7 +21,9 @@ from faults.history import Op
 )
 def test_each_broken_promise_is_named(sliding: bool, reads: dict[int, int | None], reason: str) -> None:
     """A key with a TTL of one second, and what reads found at which millisecond."""
-    history = [Op(0, "k", "write_ttl", {"ttl_ms": 1_000, "sliding": sliding}, None, 0, 5 * MS, "ok")]
-    history += [Op(0, "k", "read", None, found, at * MS, (at + 5) * MS, "ok") for at, found in reads.items()]
+    history = [Op(0, "k", "write_ttl", {"ttl_ms": 1_000, "sliding": sliding}, None, 0, 5 * NS_PER_MS, "ok")]
+    history += [
+        Op(0, "k", "read", None, found, at * NS_PER_MS, (at + 5) * NS_PER_MS, "ok") for at, found in reads.items()
+    ]
     verdict = check_expiry(history)
     assert (True, reason == "none early") == (reason in verdict.reason, verdict.ok)

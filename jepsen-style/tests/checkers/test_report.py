@@ -14,11 +14,12 @@ from faults.checkers import judge
 from faults.checkers.verdict import unknown
 from faults.history import Op
 from faults.report import NemesisEvent, RunFacts, write_report
-from faults.report.availability import SECOND, recoveries, silences, together
+from faults.report.availability import recoveries, silences, together
 from faults.report.facts import write_facts
 from faults.report.lanes import label, lanes
 from faults.report.overview import line_of, write_overview
 from faults.report.svg import ticks
+from raftcache.clock import NS_PER_SECOND
 
 RUN = RunFacts("register", "chaos", 7, {"nodes": 3}, (), (), (), {"operations": 0})
 
@@ -145,29 +146,32 @@ def test_the_facts_of_a_run_are_json_for_others(tmp_path: Path) -> None:
 
 def every(step: float, start: float, end: float, shard: int) -> list[Op]:
     """A client that is answered within a millisecond, again and again. Times in seconds."""
-    moments = [int((start + number * step) * SECOND) for number in range(int((end - start) / step))]
+    moments = [int((start + number * step) * NS_PER_SECOND) for number in range(int((end - start) / step))]
     extra = {"shard": shard}
-    return [read(None, at, at + SECOND // 1000, key=f"k{shard}", extra=extra) for at in moments]
+    return [read(None, at, at + NS_PER_SECOND // 1000, key=f"k{shard}", extra=extra) for at in moments]
 
 
 def test_a_silence_is_a_time_in_which_somebody_waited() -> None:
     """Shard 1 answered nobody for two seconds; shard 2 was not asked."""
-    waiting = read(None, 3 * SECOND, None, key="k1")
+    waiting = read(None, 3 * NS_PER_SECOND, None, key="k1")
     history = [*every(0.01, 0, 3, 1), waiting, *every(0.01, 5, 8, 1), *every(0.01, 0, 1, 2), *every(0.01, 6, 8, 2)]
-    found = silences(replace(RUN, history=history, nemesis_events=[(2 * SECOND, 4 * SECOND, "kill leader", "n1")]))
+    found = silences(
+        replace(RUN, history=history, nemesis_events=[(2 * NS_PER_SECOND, 4 * NS_PER_SECOND, "kill leader", "n1")])
+    )
     assert [("1", 2, ("kill leader",))] == [(each.shard, round(each.seconds), each.during) for each in found]
 
 
 def test_a_time_in_which_nobody_asked_is_no_silence() -> None:
     """Clients that stop leave a refusal behind the last answer; who reads after a while is answered at once."""
-    refused = read(None, int(2.99 * SECOND), int(3.05 * SECOND), key="k1", status="fail")
+    refused = read(None, int(2.99 * NS_PER_SECOND), int(3.05 * NS_PER_SECOND), key="k1", status="fail")
     assert [] == silences(replace(RUN, history=[*every(0.01, 0, 3, 1), refused, *every(0.01, 9, 10, 1)]))
 
 
 def test_whoever_is_refused_and_tries_again_still_waits() -> None:
     """An outage is one silence, however many refusals came in it."""
     refusals = [
-        read(None, at, at + SECOND // 100, key="k1", status="fail") for at in range(3 * SECOND, 5 * SECOND, SECOND // 6)
+        read(None, at, at + NS_PER_SECOND // 100, key="k1", status="fail")
+        for at in range(3 * NS_PER_SECOND, 5 * NS_PER_SECOND, NS_PER_SECOND // 6)
     ]
     (silence,) = silences(replace(RUN, history=[*every(0.01, 0, 3, 1), *refusals, *every(0.01, 5, 8, 1)]))
     assert 2.0 == pytest.approx(silence.seconds, abs=0.05)
@@ -175,8 +179,11 @@ def test_whoever_is_refused_and_tries_again_still_waits() -> None:
 
 def test_a_silence_is_laid_to_the_fault_in_force_before_the_one_healed() -> None:
     """Of two faults, the one that was over is not accused."""
-    history = [*every(0.01, 0, 3, 1), read(None, 3 * SECOND, None, key="k1"), *every(0.01, 5, 8, 1)]
-    events = [(SECOND, 2 * SECOND, "pause", ""), (int(2.5 * SECOND), 4 * SECOND, "kill", "")]
+    history = [*every(0.01, 0, 3, 1), read(None, 3 * NS_PER_SECOND, None, key="k1"), *every(0.01, 5, 8, 1)]
+    events = [
+        (NS_PER_SECOND, 2 * NS_PER_SECOND, "pause", ""),
+        (int(2.5 * NS_PER_SECOND), 4 * NS_PER_SECOND, "kill", ""),
+    ]
     assert [("kill",)] == [each.during for each in silences(replace(RUN, history=history, nemesis_events=events))]
     healed = silences(replace(RUN, history=history, nemesis_events=events[:1]))
     assert [("pause",)] == [each.during for each in healed]
@@ -187,10 +194,10 @@ def test_recovery_is_complete_when_every_shard_has_answered() -> None:
     history = [
         *every(0.01, 0, 10, 1),
         *every(0.01, 0, 2, 2),
-        read(None, 2 * SECOND, None, key="k2"),
+        read(None, 2 * NS_PER_SECOND, None, key="k2"),
         *every(0.01, 6, 10, 2),
     ]
-    run = replace(RUN, history=history, nemesis_events=[(2 * SECOND, 5 * SECOND, "partition", "")])
+    run = replace(RUN, history=history, nemesis_events=[(2 * NS_PER_SECOND, 5 * NS_PER_SECOND, "partition", "")])
     (line,) = recoveries(run, silences(run))
     assert ("partition", 1, 3) == (line.name, line.times, line.seconds)
     assert 1.0 == pytest.approx(line.recovered_max, abs=0.01)
@@ -200,7 +207,7 @@ def test_recovery_is_complete_when_every_shard_has_answered() -> None:
 
 def test_silences_of_several_shards_at_one_time_are_told_together() -> None:
     """A killed node is one event, whichever shards it led."""
-    waiting = [read(None, 3 * SECOND, None, key=f"k{shard}") for shard in (1, 2)]
+    waiting = [read(None, 3 * NS_PER_SECOND, None, key=f"k{shard}") for shard in (1, 2)]
     history = waiting + [each for shard in (1, 2) for each in every(0.01, 0, 3, shard) + every(0.01, 5, 8, shard)]
     groups = together(silences(replace(RUN, history=history)))
     assert [["1", "2"]] == [sorted(each.shard for each in group) for group in groups]

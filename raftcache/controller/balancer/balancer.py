@@ -18,6 +18,7 @@ from typing import Final
 from raftcache.catalog.changes.disk_space import SpaceUsage
 from raftcache.catalog.jobs import Job
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.auto_split import AutoSplitter
 from raftcache.controller.balancer.cluster_stats import ClusterStats
 from raftcache.controller.balancer.cluster_view import CancelMove, CannotAct, MoveReplica, NodeHealth, PreferLeader
@@ -36,7 +37,6 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
-from raftcache.shard.settings import MS
 
 ROUND_MS: Final = 5_000
 """The time between two balancing rounds while no replica is moving."""
@@ -116,7 +116,7 @@ class Balancer:
     def tick(self) -> None:
         """Begins a balancing round if one is due, by asking all nodes for their load reports."""
         metadata = self._registry.metadata
-        self._passed_ms += self._env.settings.raft.tick_ns // MS
+        self._passed_ms += self._env.settings.raft.tick_ns // NS_PER_MS
         wait_ms = min(metadata.settings.heal_after_ms, metadata.settings.balance_after_ms)
         due_ms = min(BUSY_ROUND_MS if self._busy else ROUND_MS, wait_ms // ROUNDS_PER_WAIT)
         if self._passed_ms >= due_ms and not self._in_round:

@@ -7,7 +7,7 @@ quiesced Raft group.
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftcache.clock import NS_PER_SECOND
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -17,7 +17,6 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
-from raftcache.shard.settings import MS
 from raftcache.shard.state.snapshots import SnapshotTransfers
 
 STOPPED_EVERY_TICKS = 10
@@ -113,7 +112,7 @@ class LoadReporter:
             self._lost_ns += max(0, idle_ns - self._idle_ns - env.settings.raft.tick_ns)
         self._idle_ns = idle_ns
         if env.timers.is_due(STOPPED_EVERY_TICKS):
-            passed_ms = STOPPED_EVERY_TICKS * env.settings.raft.tick_ns // MS
+            passed_ms = STOPPED_EVERY_TICKS * env.settings.raft.tick_ns // NS_PER_MS
             stopped = [replica.replica_id for replica in self._registry.replicas.values() if replica.stopped]
             self._stopped_ms = {
                 replica: self._stopped_ms[replica] + passed_ms if replica in self._stopped_ms else 0
@@ -138,8 +137,8 @@ class LoadReporter:
         env, registry, network = self._env, self._registry, self._env.network
         others = [node for node in registry.metadata.nodes if node != registry.node]
         return LoadReport(
-            at_ms=env.clock.monotonic_ns() // MS,
-            lost_ms=self._lost_ns // MS,
+            at_ms=env.clock.monotonic_ns() // NS_PER_MS,
+            lost_ms=self._lost_ns // NS_PER_MS,
             spare_bytes=env.disk_free() - 2 * env.settings.storage.disk_free_bytes_min,
             accepts_work=self._leader_transfers.accepts_leadership and self._latency.current_ns() < STUCK_NS,
             slow_disk=self._latency.is_slow(),

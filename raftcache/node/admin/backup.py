@@ -30,6 +30,7 @@ from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
 from raftcache.catalog.shard_change import NewShard
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, ShardWasSplit, Unavailable, WrongShard
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
@@ -44,7 +45,6 @@ from raftcache.shard.rpc.messages import (
     ReadCopyRequest,
     ReleaseCopyRequest,
 )
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
@@ -57,9 +57,9 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 
-REQUEST_TIMEOUT_NS: Final = 10_000 * MS
+REQUEST_TIMEOUT_NS: Final = 10_000 * NS_PER_MS
 """The timeout of one read or write for a backup or restore. A client's call without a deadline gets the same."""
-SPREAD_TIMEOUT_NS: Final = 2_500 * MS
+SPREAD_TIMEOUT_NS: Final = 2_500 * NS_PER_MS
 """How long the beginning of a restore waits for all nodes to learn that access control is on. A node that has missed
 the push of a change asks for it within 2 s.
 """

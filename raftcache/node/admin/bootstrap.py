@@ -20,6 +20,7 @@ from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, initial_m
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.catalog.settings import DEFAULTS, parse_replica_count
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import InitInProgress, InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
 from raftcache.node.admin.auth import password_hasher
@@ -27,9 +28,8 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.node import Node
 from raftcache.shard.raft_groups.bootstrap import session_limits
 from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, INIT_NODE
-from raftcache.shard.settings import MS
 
-INIT_SHARD_TIMEOUT_NS = 500 * MS
+INIT_SHARD_TIMEOUT_NS = 500 * NS_PER_MS
 """The time per shard that is added to the timeout of `init`. A replica takes a dozen syncs; 150 ms were seen on a slow,
 shared disk.
 """
@@ -84,7 +84,9 @@ class ClusterBootstrap:
         try:
             payload = plan.encode()
             give_up_ns = (
-                self._node.clock.monotonic_ns() + INIT_NODE.timeout_ms * MS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
+                self._node.clock.monotonic_ns()
+                + INIT_NODE.timeout_ms * NS_PER_MS
+                + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
             )
             failures: list[RaftCacheError] = []
             connections = asyncio.Semaphore(INITS_AT_ONCE_MAX)

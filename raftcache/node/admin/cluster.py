@@ -28,6 +28,7 @@ from raftcache.catalog.metadata import (
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import parse_replica_count, value_as_text
 from raftcache.catalog.shard_change import ReplicaChange, ShardChange
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -59,11 +60,10 @@ from raftcache.raft.messages import Configuration
 from raftcache.shard.reconcile.replicated_document import pack_document
 from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 
-TRANSFER_TIMEOUT_NS = 3_000 * MS
+TRANSFER_TIMEOUT_NS = 3_000 * NS_PER_MS
 """How long an admin call waits for a shard to get a new leader. A leader transfer takes two round trips, and is aborted
 after an election timeout.
 """
@@ -378,7 +378,7 @@ class ClusterAdmin:
             if now.leader == to:
                 return f"node {engine.metadata.display_name(now.leader_node)} leads shard {shard} now (term {now.term})"
         raise OutcomeUnknown(
-            f"shard {shard}: replica {to} was told to take over, and has not become the leader within {TRANSFER_TIMEOUT_NS // MS} ms"
+            f"shard {shard}: replica {to} was told to take over, and has not become the leader within {TRANSFER_TIMEOUT_NS // NS_PER_MS} ms"
         )
 
 

@@ -12,6 +12,7 @@ from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec, format_nodes
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
+from raftcache.clock import NS_PER_MS
 from raftcache.config.quantities import format_duration
 from raftcache.controller.balancer.planner import dead_node_reason
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
@@ -21,7 +22,7 @@ from raftcache.node.admin.model import ClusterInfo, ShardInfo
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
 from raftcache.raft.progress import FollowerHealth
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
-from raftcache.shard.settings import MIB, MS
+from raftcache.shard.settings import MIB
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.telemetry.events import redact_keys
 
@@ -175,7 +176,7 @@ def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> It
         now_ms = status.log_latency_ms
         others = (each.advertised_log_latency_ms for other, each in statuses.items() if other != node)
         best_ms = min(others, default=now_ms)
-        if now_ms * MS >= STUCK_NS or is_much_slower(here_ns=now_ms * MS, there_ns=best_ms * MS):
+        if now_ms * NS_PER_MS >= STUCK_NS or is_much_slower(here_ns=now_ms * NS_PER_MS, there_ns=best_ms * NS_PER_MS):
             text = f"the disk of node {metadata.display_name(node)} is slow: a write to its log takes {now_ms} ms now"
             yield Finding("disk_slow", text, node, since_ms=_earliest_onset([statuses[node]], "disk_slow"))
 

@@ -18,6 +18,7 @@ from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.catalog.shard_change import NewShard, Split
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
@@ -26,11 +27,10 @@ from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NamespaceUsageReport, SuspendedPart
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
-SPLIT_TIMEOUT_NS: Final = 1_000 * MS
+SPLIT_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
 """How long statistics wait for the children of a split to open. That normally takes some milliseconds."""
 
 

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.node_identity import NodeIdentity
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
     DeadlineExpired,
     IdentityMismatch,
@@ -27,7 +28,6 @@ from raftcache.net.addresses import parse_address
 from raftcache.node.node import Node
 from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
-from raftcache.shard.settings import MS
 
 POLL_SECONDS = 0.05
 """The pause between two checks while an admin call waits for a condition."""
@@ -54,7 +54,7 @@ class PeerClient:
 
         That outlasts the pause between two dials of a node that has just started.
         """
-        give_up_ns = self._node.clock.monotonic_ns() + rpc.timeout_ms * MS
+        give_up_ns = self._node.clock.monotonic_ns() + rpc.timeout_ms * NS_PER_MS
         while True:
             try:
                 return await self.call(node, rpc, request)

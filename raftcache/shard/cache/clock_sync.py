@@ -23,6 +23,7 @@ from functools import partial
 from statistics import median_high, median_low
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId, ShardId, Term
 from raftcache.shard.client_cache.hub import ClientCacheHub
@@ -31,9 +32,8 @@ from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import READ_CLOCKS, ClockReading
-from raftcache.shard.settings import MS
 
-POLL_EVERY_NS: Final = 10_000 * MS
+POLL_EVERY_NS: Final = 10_000 * NS_PER_MS
 """The interval at which a leader polls the voters' clocks again. A wall clock that was set takes effect after this
 time.
 """
@@ -147,7 +147,7 @@ class ClockSync:
             return
         if isinstance(reading, ClockReading):
             estimate_ms, counted_ms = reading.estimate_ms, reading.leader_time_ms
-            now_ms = -(-self._clock.monotonic_ns() // MS)
+            now_ms = -(-self._clock.monotonic_ns() // NS_PER_MS)
             poll.walls_ms[voter] = reading.wall_ms - now_ms
             if counted_ms:
                 poll.counted_ms.append(counted_ms - now_ms)
@@ -183,7 +183,7 @@ class ClockSync:
             return
         poll.done = True
         # A response was under way for at most as long as the poll took.
-        time.day_offsets_ms = median_low(walls_ms), median_high(walls_ms) + (now_ns - poll.began_ns) // MS + 1
+        time.day_offsets_ms = median_low(walls_ms), median_high(walls_ms) + (now_ns - poll.began_ns) // NS_PER_MS + 1
         if time.synced_term != poll.term:
             self._set_shard_time(replica, poll, now_ns)
 
@@ -195,7 +195,7 @@ class ClockSync:
         """
         machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"
-        time_ms = max([time.now_ms(now_ns), *[now_ns // MS + offset_ms for offset_ms in poll.estimates_ms]])
+        time_ms = max([time.now_ms(now_ns), *[now_ns // NS_PER_MS + offset_ms for offset_ms in poll.estimates_ms]])
         earliest_ms, _ = time.time_of_day(now_ns)
         if machine.table.is_filling:
             # It counts from 0 until it gets the time of the shard that is being split, which may be far behind the wall
@@ -205,12 +205,12 @@ class ClockSync:
             # A shard of a new cluster. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
         elif not time.has_leader_time and not poll.has_continuous_estimate:
-            if machine.expiring and now_ns < poll.began_ns + machine.ownership.delegation_ms * MS:
+            if machine.expiring and now_ns < poll.began_ns + machine.ownership.delegation_ms * NS_PER_MS:
                 replica.unquiesce()
                 return
             outage_ms = earliest_ms - machine.time_of_day_ms
             if poll.counted_ms:
-                outage_ms = min(outage_ms, now_ns // MS + max(poll.counted_ms) - machine.clock_ms)
+                outage_ms = min(outage_ms, now_ns // NS_PER_MS + max(poll.counted_ms) - machine.clock_ms)
             outage_ms = max(0, outage_ms)
             self._env.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
             time_ms = max(time_ms, machine.clock_ms + outage_ms)

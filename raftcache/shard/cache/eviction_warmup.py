@@ -20,6 +20,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.cache.read_gossip import peers_of
@@ -29,7 +30,6 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
-from raftcache.shard.settings import MS
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, S3FifoPolicy
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable
@@ -39,7 +39,7 @@ STEP_KEYS: Final = 256
 """The most keys in one warm-up step, and in one page for another replica."""
 STEP_BYTES: Final = 2 << 20
 """The most record bytes that one warm-up step reads."""
-EXPORT_IDLE_NS: Final = 30_000 * MS
+EXPORT_IDLE_NS: Final = 30_000 * NS_PER_MS
 """An export of an eviction order is dropped when the other node has requested no page for this long."""
 
 _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {

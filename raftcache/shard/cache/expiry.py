@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -22,7 +23,6 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.long_keys import stored_key
@@ -87,7 +87,7 @@ class KeyExpirer:
         self._renewing: set[Replica] = set()
         self._due_soon: list[Replica] = []
         """The leaders with a key that may expire soon. They are checked at every tick, even if they are quiesced."""
-        self._soon_ms = 2 * VISIT_QUIESCED_EVERY_TICKS * env.settings.raft.tick_ns // MS
+        self._soon_ms = 2 * VISIT_QUIESCED_EVERY_TICKS * env.settings.raft.tick_ns // NS_PER_MS
 
     # --- Removal ------------------------------------------------------------------------------------------------------
 

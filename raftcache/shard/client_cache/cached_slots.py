@@ -8,10 +8,10 @@ Rules of this file:
 
 from collections.abc import Callable, Iterable
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Slot
 from raftcache.shard.routing.internal_proposals import InternalProposals
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Result, SetCachedSlots
 from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES, SlotOwnership
 
@@ -31,7 +31,7 @@ class CachedSlots:
         self._is_confirmed = not self.inherited
         """Whether the log's latest list of cached slots is known to equal `recorded`."""
         self._inherited_ms = ownership.delegation_ms
-        self._grace_ends_ns = elected_ns + ownership.delegation_ms * MS
+        self._grace_ends_ns = elected_ns + ownership.delegation_ms * NS_PER_MS
         self._shard = ownership.shard
         self._proposals = proposals
 

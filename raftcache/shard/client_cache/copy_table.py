@@ -13,9 +13,9 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import Slot
 from raftcache.shard.client_cache.delegations import CacheTotals, CachingClient, Delegation, RecallNotice
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.time_budget import WorkBudget
 
@@ -27,9 +27,9 @@ RECALLS_PER_TICK: Final = 8192
 """The most copies that one node recalls key by key between two ticks, which takes about 10 ms."""
 FREED_COPY_WORK_BYTES: Final = 256
 """What freeing one copy costs in the work budget of a turn."""
-COOLDOWN_NS_MIN: Final[int] = 1_000 * MS
-COOLDOWN_NS_MAX: Final[int] = 60_000 * MS
-COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * MS
+COOLDOWN_NS_MIN: Final[int] = 1_000 * NS_PER_MS
+COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
+COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
 """A key's cooldown doubles if the key is recalled again within this time after the last one has ended."""
 COOLDOWNS_MAX: Final = 65_536
 """The most cooldowns that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest."""
@@ -83,7 +83,7 @@ class CopyTable:
         holders = self._holders.get((namespace, key))
         if holders is not None and holders.is_recalled:
             left_ns = max(left_ns, COOLDOWN_NS_MIN)
-        return max(0, left_ns // MS)
+        return max(0, left_ns // NS_PER_MS)
 
     def add(self, delegation: Delegation, key: bytes, fetch_number: int) -> None:
         """Records that the client of `delegation` has asked to cache `key`. It must not have the key already."""

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import NO_USER, ShardId, UserId
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import KeyEntry
 
 RETRY_MS: Final = {
@@ -29,11 +29,11 @@ RETRY_MS: Final = {
 CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
 NODE_UNSENT_BYTES_MAX: Final = 32 << 20
 """Requests to cache a key are refused while this many bytes in all wait to be sent to the node's caching clients."""
-SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * MS
+SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * NS_PER_MS
 """A client counts as slow if it takes longer to confirm that it has dropped keys. Some tens of writes take as long."""
 SLOW_RECALLS_MAX: Final = 2
 """A client that is slow to drop keys so many times in a row must stop caching. Once may be a garbage collection."""
-SLOW_PENALTY_NS: Final[int] = 60_000 * MS
+SLOW_PENALTY_NS: Final[int] = 60_000 * NS_PER_MS
 """How long a client may cache nothing from this node after it was repeatedly slow to drop keys."""
 
 

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import InvalidRequest, Overloaded
 from raftcache.ids import CATALOG_SHARD, ShardId, UserId
 from raftcache.shard.client_cache.delegations import CacheNotice, CachingClient, Delegation
 from raftcache.shard.client_cache.leader import CacheContext, CacheLeader
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.settings import MS
 from raftcache.time_budget import WorkBudget
 
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
-NAMESPACE_PAUSE_NS: Final[int] = 15_000 * MS
+NAMESPACE_PAUSE_NS: Final[int] = 15_000 * NS_PER_MS
 """How long clients may cache no key of a namespace whose copies have held up its eviction. It is five times the longest
 delegation, so that eviction has most of that time to catch up even if a client does not respond.
 """

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, Slot
 from raftcache.shard.client_cache.cached_slots import CachedSlots
@@ -34,7 +35,6 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.shard_clock import TRUSTED_PERCENT
 from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import is_pinned, slot_of
@@ -52,11 +52,11 @@ TTL_MS_MIN: Final = 1_000
 """Clients may not begin to cache a key whose remaining TTL is shorter than this."""
 FETCH_WORK_BYTES: Final = 4096
 """What one fetch costs in the work budget of a turn, besides its value."""
-SHRINK_EVERY_NS: Final[int] = 60_000 * MS
+SHRINK_EVERY_NS: Final[int] = 60_000 * NS_PER_MS
 """How often a leader removes the slots without copies from the cached slots."""
-CACHING_PAUSE_NS: Final[int] = 2_000 * MS
+CACHING_PAUSE_NS: Final[int] = 2_000 * NS_PER_MS
 """How long clients may cache no key of a shard after they were told to drop all for a split or a leader transfer."""
-TRANSFER_WAIT_NS: Final[int] = 200 * MS
+TRANSFER_WAIT_NS: Final[int] = 200 * NS_PER_MS
 """How long a leader transfer waits for clients to drop their copies, and then again for the log to record that."""
 
 
@@ -164,7 +164,7 @@ class CacheLeader:
         """
         reason = "limit" if delegation.client in self.copies.delegations else self._reason_against(delegation, now_ns)
         if not reason:
-            delegation.expires_ns = now_ns + self._duration_ms * MS
+            delegation.expires_ns = now_ns + self._duration_ms * NS_PER_MS
             self.copies.delegations[delegation.client] = delegation.client.delegations[delegation.id] = delegation
         return reason
 
@@ -196,7 +196,7 @@ class CacheLeader:
             self.copies.end(delegation, reason, now_ns)
             return
         self._extensions[delegation] = _Extension(delegation, extend_at, now_ns, delegation.recalls_sent)
-        if is_first or 4 * self._context.env.settings.raft.tick_ns > self._duration_ms * MS:
+        if is_first or 4 * self._context.env.settings.raft.tick_ns > self._duration_ms * NS_PER_MS:
             self._confirm_leadership(now_ns)
 
     def _confirm_leadership(self, now_ns: int) -> None:
@@ -210,7 +210,7 @@ class CacheLeader:
                 due.append(self._extensions.pop(delegation))
         if due:
             self._is_confirming = True
-            slot, deadline_ns = Slot(self._machine.ranges[0][0]), now_ns + self._duration_ms * MS
+            slot, deadline_ns = Slot(self._machine.ranges[0][0]), now_ns + self._duration_ms * NS_PER_MS
             read = Request(None, CheckUnchanged([]), slot, deadline_ns, self.replica.shard, local_only=True)
             read.replica = self.replica.replica_id
             self._context.pending.add(read, CallbackSink(partial(self._on_confirmed, due)))
@@ -226,7 +226,7 @@ class CacheLeader:
         for extension in extensions:
             delegation = extension.delegation
             if not delegation.is_ending:
-                delegation.expires_ns = extension.arrived_ns + self._duration_ms * MS
+                delegation.expires_ns = extension.arrived_ns + self._duration_ms * NS_PER_MS
                 grant = GrantNotice(extension.extend_at, valid_ms, delegation.namespace in policies)
                 delegation.client.notify(delegation.id, grant)
 

@@ -16,6 +16,7 @@ Rules of this file:
 from collections.abc import Callable
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RecallPending
 from raftcache.ids import Slot
 from raftcache.shard.client_cache.cached_slots import CachedSlots
@@ -25,16 +26,15 @@ from raftcache.shard.client_cache.written_keys import WrittenKeys, WrittenNamesp
 from raftcache.shard.env import Env
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, slot_of
 from raftcache.statemachine.operations import OptimisticCommit
 
-SESSION_WAIT_NS: Final[int] = 20 * MS
+SESSION_WAIT_NS: Final[int] = 20 * NS_PER_MS
 """How long a write that can hold up others waits for a recall before it is refused. At 50,000 writes a second, a
 session's window of sequence numbers lasts so long.
 """
-RETRY_EXPECTED_NS: Final[int] = 1_000 * MS
+RETRY_EXPECTED_NS: Final[int] = 1_000 * NS_PER_MS
 """How long the slots of a refused write get no new copies, so that its retry can succeed."""
 _NEVER: Final = 1 << 61
 

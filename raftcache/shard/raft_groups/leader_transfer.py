@@ -17,6 +17,7 @@ from functools import partial
 
 from raftcache.catalog.metadata import NodeState, ShardMetadata
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
 from raftcache.shard.env import Env
@@ -28,13 +29,12 @@ from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, Rep
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth, TransferLeaderRequest
-from raftcache.shard.settings import MS
 
 TO_PREFERRED_EVERY_TICKS = 5
 """Ticks between two transfers to a preferred replica. At two a second per node, 64 leaderships return within a minute
 of a restart, without a thundering herd.
 """
-TENURE_NS = 15_000 * MS
+TENURE_NS = 15_000 * NS_PER_MS
 """How long a leader keeps its leadership before it transfers it to the preferred replica. It is longer than a clean
 shutdown takes, or the leadership would return to a node that is shutting down.
 """
@@ -309,7 +309,7 @@ class LeaderTransfers:
         if slow is not self._disk_slow:
             self._disk_slow = slow
             self._env.observer.event(
-                "disk_slow" if slow else "disk_latency_recovered", took_ms=self._latency.current_ns() // MS
+                "disk_slow" if slow else "disk_latency_recovered", took_ms=self._latency.current_ns() // NS_PER_MS
             )
 
     def _shed_leaderships(self) -> None:

@@ -16,15 +16,14 @@ Rules of this file:
 from collections import deque
 from collections.abc import Callable
 
-from raftcache.clock import Clock
+from raftcache.clock import NS_PER_MS, Clock
 from raftcache.shard.rpc.messages import LatencyReport
-from raftcache.shard.settings import MS
 
-SLOW_NS = 100 * MS
+SLOW_NS = 100 * NS_PER_MS
 """The log latency from which a disk counts as slow. It is one tick, because a sync during a checkpoint may take that
 long on a healthy disk.
 """
-STUCK_NS = 5_000 * MS
+STUCK_NS = 5_000 * NS_PER_MS
 """The log latency from which a disk counts as stuck, however slow the other nodes' disks are. Such a node gets no new
 replicas.
 """
@@ -32,11 +31,11 @@ SLOWER_FACTOR = 4
 """A leadership moves to a node whose log is at least this many times as fast. It returns to a node whose worst latency
 is at most half this factor times the leader's. In between it stays.
 """
-WORST_WINDOW_NS = 30_000 * MS
+WORST_WINDOW_NS = 30_000 * NS_PER_MS
 """How long the worst log latency is remembered."""
 STEADY_SYNCS = 6
 """The steady latency is the shortest of this many recent syncs."""
-OUTPACED_NS = 2 * MS
+OUTPACED_NS = 2 * NS_PER_MS
 """A log whose steady latency is below this never counts as outpaced by another, because clients would hardly gain from
 moving the leader.
 """

@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId
 from raftcache.raft.quorum import VoteResult, joint_vote
@@ -24,13 +25,12 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth
-from raftcache.shard.settings import MS
 
 POLL_EVERY_TICKS = 10
 """Ticks (1 s) between two polls of the other nodes' health. A disk can fill within seconds, and a poll takes a few
 bytes.
 """
-POLL_TIMEOUT_NS = 1_000 * MS
+POLL_TIMEOUT_NS = 1_000 * NS_PER_MS
 
 
 ASSUMED_HEALTH = PeerHealth()

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, Protocol, TypeVar
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import BatchTooLarge, DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
 from raftcache.shard.env import Env
@@ -29,11 +30,10 @@ from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.rpc.messages import DocumentChanges
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult
 
-UPDATE_TIMEOUT_NS = 5_000 * MS
+UPDATE_TIMEOUT_NS = 5_000 * NS_PER_MS
 """The timeout of one read or write of the document. It allows for an election in the catalog."""
 UPDATE_ATTEMPTS_MAX = 10
 """The most compare-and-swap attempts of one update. Each lost race means that another change has succeeded."""

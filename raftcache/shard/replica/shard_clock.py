@@ -12,9 +12,9 @@ machine's time never goes back.
 
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import Term
 from raftcache.raft.messages import EntryKind, LogEntry
-from raftcache.shard.settings import MS
 from raftcache.statemachine.codec import shard_time_of
 
 TRUSTED_PERCENT: Final = 80
@@ -52,19 +52,21 @@ class ShardClock:
         it may be ahead of the log.
         """
         return (
-            0 if self.last_leader_time is None else self.last_leader_time[0] + (now_ns - self.last_leader_time[1]) // MS
+            0
+            if self.last_leader_time is None
+            else self.last_leader_time[0] + (now_ns - self.last_leader_time[1]) // NS_PER_MS
         )
 
     def now_ms(self, now_ns: int) -> int:
         """Returns the estimated shard time at the monotonic time `now_ns`."""
-        return self._base_ms + max(0, now_ns - self._base_ns) // MS
+        return self._base_ms + max(0, now_ns - self._base_ns) // NS_PER_MS
 
     def time_of_day(self, now_ns: int) -> tuple[int, int]:
         """Returns the earliest and the latest possible wall-clock time, in ms since 1970. It is valid only on a leader
         that has synced its clock with the voters.
         """
         earliest_ms, latest_ms = self.day_offsets_ms
-        return max(1, now_ns // MS + earliest_ms), max(1, now_ns // MS + latest_ms)
+        return max(1, now_ns // NS_PER_MS + earliest_ms), max(1, now_ns // NS_PER_MS + latest_ms)
 
     def reset(self, time_ms: int, now_ns: int, term: Term = Term(0)) -> None:
         """Restarts the estimate from `time_ms` at `now_ns`. `term` is that of the leader that gave it, or 0 if unknown."""

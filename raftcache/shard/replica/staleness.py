@@ -20,12 +20,12 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Overloaded, Unavailable
 from raftcache.ids import Index, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.request import AGE_UNKNOWN_MS
-from raftcache.shard.settings import MS
 
 STALENESS_CONTEXT: Final = 0
 """The context number of the read index that a replica requests after a pause, to learn whether it is caught up. The
@@ -95,9 +95,9 @@ class Staleness:
     def age_ms(self, now_ns: int) -> int:
         """Returns the time since the replica was last caught up, or `AGE_UNKNOWN_MS` if it has not been yet."""
         if self._quiesced_caught_up_ns is not None:
-            return (now_ns - self._quiesced_caught_up_ns()) // MS
+            return (now_ns - self._quiesced_caught_up_ns()) // NS_PER_MS
         self._refresh(now_ns)
-        return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // MS
+        return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // NS_PER_MS
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
         """Notes that a caught-up replica quiesces. Meanwhile, `caught_up_ns()` says when it was last caught up."""

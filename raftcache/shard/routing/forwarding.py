@@ -13,6 +13,7 @@ Rules of this file:
 
 from collections.abc import Callable
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.formats import newer_version_error
 from raftcache.ids import ShardId
@@ -41,8 +42,6 @@ WRITE_REPLY_BYTES_MAX = 64 << 20
 most half of it, but cannot know the size of the result that a session has kept for a repeated write.
 """
 
-_MS = 1_000_000
-
 
 def encode_requests(
     shard: ShardId, requests: list[Request], now_ns: int, spans: dict[Request, Span] | None = None
@@ -57,7 +56,7 @@ def encode_requests(
             ForwardedRequest(
                 encode_operation(request.operation),
                 None if request.slot == SHARD_WIDE else request.slot,
-                min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF),
+                min(max(0, (request.deadline_ns - now_ns) // NS_PER_MS), 0xFFFFFFFF),
                 None if stamp is None else (stamp.session, stamp.sequence, stamp.first_unacked, stamp.user),
                 request.consistency is Consistency.STALE,
                 request.ordered,
@@ -88,7 +87,7 @@ def decode_requests(
                 token=position,
                 operation=decode_operation(each.operation),
                 slot=SHARD_WIDE if slot is None else slot,
-                deadline_ns=now_ns + each.timeout_ms * _MS,
+                deadline_ns=now_ns + each.timeout_ms * NS_PER_MS,
                 shard=shard,
                 stamp=None if stamp is None else SessionStamp(*stamp),
                 consistency=Consistency.STALE if each.is_stale else Consistency.LINEARIZABLE,

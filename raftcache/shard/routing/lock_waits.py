@@ -10,12 +10,12 @@ new shards.
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import ShardId
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import lock_key, token_of
 from raftcache.statemachine.model.results import LockResult
@@ -78,7 +78,7 @@ class LockWaits:
         self._waiters.setdefault(lock, []).append(waiting)
         replica = self._registry.local(waiting.shard)
         if replica is not None and replica.is_open:
-            waiting.until_ns += min(min(observe.wait_ms, WAIT_MS_MAX) * MS, (request.deadline_ns - now_ns) // 2)
+            waiting.until_ns += min(min(observe.wait_ms, WAIT_MS_MAX) * NS_PER_MS, (request.deadline_ns - now_ns) // 2)
             self.unchecked.setdefault(replica.shard, {})[lock] = None
             self._ready_queue.add(replica)
 

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.shard_change import Split
-from raftcache.clock import NS_PER_SECOND
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import Index, ShardId
 from raftcache.shard.client_cache.hub import ClientCacheHub
@@ -33,7 +33,6 @@ from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
-from raftcache.shard.settings import MS
 from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -47,19 +46,19 @@ SLOW_WRITES_BATCHES: Final = 1024
 """Writes are slowed at the latest when the changed records fill this many batches. Their keys then take some 20 MB."""
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
 """The split is aborted when the changed records fill this many batches, as they may while a child does not respond."""
-SLOWING_NS_MIN: Final = 100 * MS
-SLOWING_NS_MAX: Final = 1_000 * MS
+SLOWING_NS_MIN: Final = 100 * NS_PER_MS
+SLOWING_NS_MAX: Final = 1_000 * NS_PER_MS
 """Writes are no longer slowed once a batch has been in flight for twice as long as the one before, but within these
 bounds. A tick may pass before that is noticed.
 """
-PAUSE_NS: Final = 100 * MS
+PAUSE_NS: Final = 100 * NS_PER_MS
 """How long writes wait for the last step before it is put off. A tick may pass before that is noticed."""
 SHORT_PAUSES: Final = 3
 """How often the last step is tried within `PAUSE_NS`. Then the time doubles, for slow disks and distant nodes."""
 PAUSE_NS_MAX: Final = 32 * PAUSE_NS
-PAUSE_AGAIN_NS: Final = 1_000 * MS
+PAUSE_AGAIN_NS: Final = 1_000 * NS_PER_MS
 """How long writes go on before the last step is tried again."""
-STALL_NS: Final = 60_000 * MS
+STALL_NS: Final = 60_000 * NS_PER_MS
 """The split is aborted if its children have not started, or have taken no batch, for this long."""
 
 
@@ -155,7 +154,7 @@ class ShardCopy:
     @property
     def paused_ms(self) -> int:
         """The time since the shard's writes were last paused for the final step of the copy."""
-        return (self._clock.monotonic_ns() - self._pause_began_ns) // MS
+        return (self._clock.monotonic_ns() - self._pause_began_ns) // NS_PER_MS
 
     def waits_for(self) -> str:
         """Returns what the copy is waiting for, in words for operators."""

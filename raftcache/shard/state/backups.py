@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import CopyStatus, MakeCopyRequest, ReadCopyRequest, ReleaseCopyRequest
-from raftcache.shard.settings import MS
 from raftcache.shard.state.flusher import Flusher
 from raftcache.storage.backup.state_copy import BackupCopy
 
@@ -27,13 +27,13 @@ BACKUPS_MAX: Final = 2
 """The most backups with copies on one node: one that runs, and one that was interrupted. A third replaces the one that
 has been idle longest.
 """
-KEEP_NS: Final = 600_000 * MS
+KEEP_NS: Final = 600_000 * NS_PER_MS
 """For how long copies are kept after a backup's last request, so that an operator can resume it."""
-CATCH_UP_NS: Final = 10_000 * MS
+CATCH_UP_NS: Final = 10_000 * NS_PER_MS
 """For how long a copy waits for its replica to apply the required index. After that it fails, and the backup uses
 another replica.
 """
-COPY_NS: Final = 60_000 * MS
+COPY_NS: Final = 60_000 * NS_PER_MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 COPY_NS_PER_BYTE: Final = 1_000
 """The time that each byte of state adds to that timeout: a second per megabyte, a sixteenth of the usual rate."""
@@ -120,7 +120,7 @@ class BackupCopies:
             raise held.outcome
         if held.outcome is None:
             return CopyStatus(copy=0, age_ms=0)
-        return CopyStatus(copy=held.taken_ns, age_ms=(now_ns - held.taken_ns) // MS)
+        return CopyStatus(copy=held.taken_ns, age_ms=(now_ns - held.taken_ns) // NS_PER_MS)
 
     def on_read(self, request: ReadCopyRequest) -> bytes:
         """Returns the bytes of a finished copy at the requested offset. It serves the RPC `READ_BACKUP_COPY`.

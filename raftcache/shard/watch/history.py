@@ -17,11 +17,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import CATALOG_SHARD, Index, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.slots import SlotRanges, slot_in
@@ -232,7 +232,7 @@ class WatchHistories:
         """Returns how long ago the shard's local replica was last known to have all committed writes."""
         replica = self._registry.local(shard)
         assert replica is not None, f"shard {shard} has no replica here"
-        return replica.staleness.age_ms(self._clock.monotonic_ns()) * MS
+        return replica.staleness.age_ms(self._clock.monotonic_ns()) * NS_PER_MS
 
     def trim(self) -> None:
         """Drops the oldest changes of the largest histories until all fit into `watch_history_bytes`."""

@@ -17,13 +17,13 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, Reply, ReplySink, Request
-from raftcache.shard.settings import MS
 from raftcache.shard.watch.feed import WATCHER_COST, ShardFeed
 from raftcache.shard.watch.history import WatchHistories
 from raftcache.shard.watch.history_fetch import HistoryFetcher
@@ -52,7 +52,7 @@ AT_ONCE_MAX: Final = 64
 """The number of watchers that `for_each` handles before it returns."""
 CURSORS_OVERDRAFT: Final = 2
 """The multiple of the node's limit on cursors up to which splits may add cursors to running watchers."""
-PAUSE_NS_MAX: Final = 10_000 * MS
+PAUSE_NS_MAX: Final = 10_000 * NS_PER_MS
 """A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
 a network.
 """
@@ -118,7 +118,7 @@ class WatchHub:
             raise bad_position_error("comes from another cluster")
         if position and start.namespace != selection.namespace:
             raise bad_position_error("comes from another namespace, or from a dropped one of this name")
-        watcher = Watcher(selection, sink, metadata.cluster, progress_ns=progress_ms * MS)
+        watcher = Watcher(selection, sink, metadata.cluster, progress_ns=progress_ms * NS_PER_MS)
         for namespace in metadata.namespaces.by_name.values():
             if namespace.number == selection.namespace:
                 watcher.namespace_name = namespace.name

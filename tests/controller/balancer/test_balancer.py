@@ -6,12 +6,13 @@ import pytest
 
 from raftcache.catalog.jobs import DecommissionSpec, ReplaceSpec
 from raftcache.catalog.settings import DEFAULTS, settings_as_text, with_changed_setting
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.cluster_view import MoveReplica
 from raftcache.controller.balancer.convert import apply_decisions
 from raftcache.controller.balancer.load_reports import LOAD_REPORT
 from raftcache.errors import InvalidRequest
 from raftcache.ids import ShardId
-from raftcache.shard.settings import MIB, MS
+from raftcache.shard.settings import MIB
 from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import (
     CATALOG,
@@ -55,7 +56,7 @@ def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
     nodes = cluster("heal.after 1m", "balance off", "balance.after 1s")
     nodes[3].crash()
     nodes.tick(30)
-    nodes[1].clock.advance_ns(3_600_000 * MS)
+    nodes[1].clock.advance_ns(3_600_000 * NS_PER_MS)
     nodes.tick(30)
     assert [] == planned(nodes)
 

@@ -22,6 +22,7 @@ from typing import NoReturn, TypeVar
 
 from raftcache.catalog.jobs import ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
@@ -34,7 +35,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.rpc.endpoint import RpcEndpoint
-from raftcache.shard.settings import MS, EngineSettings
+from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
@@ -64,7 +65,7 @@ SETTINGS = with_settings(
     memory_bytes_max=4 << 30,
 )
 ROUNDS_MAX = 100_000
-TIMEOUT_NS = 5_000 * MS
+TIMEOUT_NS = 5_000 * NS_PER_MS
 
 Result = TypeVar("Result")
 

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
     DeadlineExpired,
     InvalidRequest,
@@ -23,7 +24,6 @@ from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import encode_requests
 from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, IDENTIFY_NODE, INIT_NODE, JOIN_CLUSTER
 from raftcache.shard.rpc.messages import FORWARD
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.transport.network import ONE_SHOT_LINKS_MAX
@@ -326,7 +326,7 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
     began_ns = nodes[1].clock.monotonic_ns()
     init(nodes, nodes[1])
     assert 3 == len(asked)
-    assert asked[0].deadline_ns - began_ns >= 2 * INIT_SHARD_TIMEOUT_NS + INIT_NODE.timeout_ms * MS
+    assert asked[0].deadline_ns - began_ns >= 2 * INIT_SHARD_TIMEOUT_NS + INIT_NODE.timeout_ms * NS_PER_MS
     works(nodes)
 
 

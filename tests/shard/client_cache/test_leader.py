@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, Overloaded, RecallPending
 from raftcache.shard.client_cache.cached_slots import CachedSlots, decode_slots
 from raftcache.shard.client_cache.copy_table import HOLDERS_MAX
 from raftcache.shard.client_cache.delegations import CLIENT_UNSENT_BYTES_MAX
 from raftcache.shard.client_cache.leader import SHRINK_EVERY_NS
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Append, OpenSession, PutMany, SessionStamp, WriteResult
 from raftcache.v1.cache_pb2 import CacheRequest
@@ -164,7 +164,7 @@ def test_a_fetch_that_a_write_has_cancelled_does_not_answer_the_next_fetch(nodes
         nodes.put(leader, key, b"new", run=False)
         while leader.scheduler.step():
             continue
-        leader.clock.advance_ns(1_000 * MS)  # The cooldown ends.
+        leader.clock.advance_ns(1_000 * NS_PER_MS)  # The cooldown ends.
         client.receive()
         client.ask(b"{k}2")
     client.step()
@@ -173,7 +173,7 @@ def test_a_fetch_that_a_write_has_cancelled_does_not_answer_the_next_fetch(nodes
 
 def test_a_write_that_times_out_while_it_waits_has_no_effect(nodes, leader, client) -> None:
     """Its error is definite, and it is not proposed when the copy is gone."""
-    write = nodes.put(leader, b"k", timeout_ns=300 * MS)
+    write = nodes.put(leader, b"k", timeout_ns=300 * NS_PER_MS)
     nodes.tick(DELEGATION_TICKS + 5)
     assert (DeadlineExpired, b"old") == (type(write.result), nodes.get(leader, b"k").result.entry.value)
 

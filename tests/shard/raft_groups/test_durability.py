@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, StorageFull
 from raftcache.ids import Index, NodeId, ShardId, Term
 from raftcache.raft.core import Raft
@@ -13,7 +14,6 @@ from raftcache.raft.messages import AppendEntriesReply, VoteReply
 from raftcache.raft.ready import Ready
 from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
 from raftcache.shard.raft_groups.log_writer import READIES_HELD_MAX
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     Delete,
@@ -112,7 +112,7 @@ def test_slow_disk_stops_neither_heartbeats_nor_the_other_shards_reads() -> None
     term = leader.replica().raft.term
     for node in nodes:
         node.scheduler.hold = True
-    write = nodes.put(leader, b"other", timeout_ns=30_000 * MS)
+    write = nodes.put(leader, b"other", timeout_ns=30_000 * NS_PER_MS)
     nodes.tick(30)
     assert leader.leads()
     assert term == leader.replica().raft.term
@@ -213,7 +213,7 @@ def test_readies_with_nothing_to_persist_are_not_kept_while_a_sync_is_in_flight(
     nodes.run()
     for node in nodes:
         node.scheduler.hold = True
-    nodes.put(leader, b"k", timeout_ns=600_000 * MS)
+    nodes.put(leader, b"k", timeout_ns=600_000 * NS_PER_MS)
     nodes.tick(200)
     assert len(leader.engine.log._batch) < 10
 
@@ -286,7 +286,7 @@ def test_full_disk_refuses_writes_transfers_leadership_and_comes_back() -> None:
         nodes.tick(2)
         fill(nodes, leader)
         value = b"x" * 8000
-        asked = [nodes.put(leader, b"k%d" % number, value, timeout_ns=20_000 * MS) for number in range(30)]
+        asked = [nodes.put(leader, b"k%d" % number, value, timeout_ns=20_000 * NS_PER_MS) for number in range(30)]
         nodes.until(lambda: not leader.leads() and any(n.leads() for n in nodes), "another leader")
         nodes.until(lambda: all(each.replies for each in asked), "all replies", ticks=250)
         assert leader.server is not None, leader.fatal_reason
@@ -347,7 +347,7 @@ def test_compaction_that_meets_a_full_log_is_not_lost(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(Wal, "write", full)
     node.engine.log.write_later(ReplicaWrite(replica.replica_id, compact_to=replica.raft.applied))
-    nodes.put(node, b"more", timeout_ns=60_000 * MS)
+    nodes.put(node, b"more", timeout_ns=60_000 * NS_PER_MS)
     nodes.tick(5)
     assert node.engine.log.full_reason
     monkeypatch.setattr(Wal, "write", watched)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.catalog.metadata import ReplicaMetadata
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption, OutcomeUnknown, UnsupportedVersion
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
@@ -16,7 +17,6 @@ from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
 from raftcache.shard.raft_groups.replica_gc import POLL_EVERY_TICKS
 from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.messages import FORWARD
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
@@ -641,7 +641,7 @@ def test_loop_that_stalled_for_two_election_timeouts_is_not_voted_out_for_ever()
     nodes.tick(20)
     new = nodes.lead()
     assert new.replica().raft.term <= term + 2
-    assert isinstance(nodes.put(leader, b"k", timeout_ns=10_000 * MS).result, WriteResult)
+    assert isinstance(nodes.put(leader, b"k", timeout_ns=10_000 * NS_PER_MS).result, WriteResult)
 
 
 def test_shard_time_never_goes_back_whatever_the_wall_clocks_say() -> None:
@@ -711,7 +711,7 @@ def test_retry_through_another_node_after_a_lost_response_does_not_count_twice()
     assert isinstance(opened.result, SessionResult)
     stamp = SessionStamp(opened.result.session, 1, 1)
     nodes.lose_answers = lambda call: call.kind == FORWARD.number
-    lost = nodes.ask(first, Increment(b"n"), stamp=stamp, timeout_ns=300 * MS)
+    lost = nodes.ask(first, Increment(b"n"), stamp=stamp, timeout_ns=300 * NS_PER_MS)
     nodes.tick(5)
     assert isinstance(lost.result, OutcomeUnknown)
     nodes.lose_answers = lambda call: False

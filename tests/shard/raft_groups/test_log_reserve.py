@@ -2,13 +2,13 @@
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntriesReply, EntryKind, LogEntry, RequestVote, VoteReply
 from raftcache.raft.ready import HardState, Ready
 from raftcache.shard.raft_groups.log_reserve import allot_reserve, split_ready
 from raftcache.shard.rpc.messages import PEER_HEALTH
-from raftcache.shard.settings import MS
 from raftcache.statemachine.codec import adds_data, encode_batch
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Delete, GetResult, OpenSession, Operation, Put, WriteResult
@@ -95,7 +95,7 @@ def test_nothing_is_taken_that_no_majority_could_keep() -> None:
     nodes.tick(30)
     assert isinstance(nodes.put(leader, b"k").result, WriteResult), "two of three have room"
     other.crash()
-    late = nodes.put(leader, b"late", timeout_ns=60_000 * MS)
+    late = nodes.put(leader, b"late", timeout_ns=60_000 * NS_PER_MS)
     nodes.tick(20)
     assert isinstance(late.result, WriteResult)
     refused = nodes.put(leader, b"k").result

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import ShardId
 from raftcache.raft.progress import ProgressState
 from raftcache.shard.raft_groups.coalesced_heartbeats import DIGEST_BYTES, QuiescedLeaders
 from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.messages import COALESCED_HEARTBEAT
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode
 from tests.simulation.zoo import broken
@@ -164,7 +164,7 @@ def test_the_age_of_a_quiesced_replica_is_that_of_the_last_heartbeat() -> None:
     """
     nodes, leader, (reader, cut_off) = quiesced_group()
     stay_quiesced(nodes, 2 * TIMEOUT_TICKS)
-    assert all(node.engine.watches.histories.age_ns(SHARD) <= 200 * MS for node in nodes)
+    assert all(node.engine.watches.histories.age_ns(SHARD) <= 200 * NS_PER_MS for node in nodes)
     for _ in range(3 * TIMEOUT_TICKS):
         assert age_ms(nodes, reader) <= 200
         nodes.tick()
@@ -177,7 +177,7 @@ def test_the_age_of_a_quiesced_replica_is_that_of_the_last_heartbeat() -> None:
 def age_after_a_pause_ms() -> int:
     nodes, leader, _ = quiesced_group()
     nodes.isolate(leader)
-    leader.clock.advance_ns(60_000 * MS)
+    leader.clock.advance_ns(60_000 * NS_PER_MS)
     nodes.tick()
     return age_ms(nodes, leader)
 

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import StorageFull
 from raftcache.server.metric_samples import sample_node
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Delete, GetResult, WriteResult
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.slow_disk_cluster import HOME_TICKS, cluster
@@ -109,7 +109,7 @@ def test_deletes_do_not_wait_behind_a_put_that_found_no_space() -> None:
     nodes.tick(12)
     node.scheduler.hold = True
     nodes.put(node, b"first")
-    last = nodes.put(node, b"k", timeout_ns=30_000 * MS)
+    last = nodes.put(node, b"k", timeout_ns=30_000 * NS_PER_MS)
     fill(node)
     nodes.tick(10)
     node.scheduler.hold = False
@@ -132,7 +132,7 @@ def write(nodes: InProcessCluster, ticks: int, sync_ms: Callable[[InProcessNode]
         nodes.put(nodes[1], b"k")
         while busy := [node for node in nodes if node.scheduler.blocking]:
             for node in busy:
-                node.clock.advance_ns(sync_ms(node) * MS)
+                node.clock.advance_ns(sync_ms(node) * NS_PER_MS)
                 node.scheduler.step_blocking()
             nodes.run()
     for node in nodes:

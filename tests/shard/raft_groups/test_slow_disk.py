@@ -3,6 +3,7 @@
 import pytest
 
 from raftcache.catalog.jobs import DrainSpec
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown
 from raftcache.ids import NodeId, ShardId
 from raftcache.raft.messages import Message, TimeoutNow
@@ -14,7 +15,6 @@ from raftcache.shard.raft_groups.log_latency import (
     is_much_slower,
     may_return_to_preferred,
 )
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import WriteResult
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode, administer
@@ -41,8 +41,8 @@ def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
     nodes, hung = cluster()
     terms = {shard: hung.replica(shard).raft.term for shard in SHARDS}
     hung.scheduler.hold = True
-    asked = nodes.put(hung, b"k", timeout_ns=30_000 * MS)
-    nodes.put(hung, b"given up before", timeout_ns=100 * MS)
+    asked = nodes.put(hung, b"k", timeout_ns=30_000 * NS_PER_MS)
+    nodes.put(hung, b"given up before", timeout_ns=100 * NS_PER_MS)
     nodes.tick(SETTINGS.raft.election_timeout_ticks)
     assert not any(hung.leads(shard) for shard in SHARDS)
     assert isinstance(asked.result, OutcomeUnknown)
@@ -158,14 +158,14 @@ def test_status_names_the_slow_disk() -> None:
 def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
     """A log's delay is the age of its pending sync, and afterwards a short-lived mean and a maximum kept for 30 s."""
     clock = ManualClock()
-    delay = LogLatency(clock, hang_ns=500 * MS, cpu_ns=lambda: 0)
+    delay = LogLatency(clock, hang_ns=500 * NS_PER_MS, cpu_ns=lambda: 0)
     delay.on_started(clock.monotonic_ns())
-    clock.advance_ns(400 * MS)
-    assert (400 * MS, 0, False) == (delay.pending_ns(), delay.current_ns(), delay.is_slow())
-    clock.advance_ns(200 * MS)
-    assert (600 * MS, True, True) == (delay.current_ns(), delay.is_hanging(), delay.is_slow())
+    clock.advance_ns(400 * NS_PER_MS)
+    assert (400 * NS_PER_MS, 0, False) == (delay.pending_ns(), delay.current_ns(), delay.is_slow())
+    clock.advance_ns(200 * NS_PER_MS)
+    assert (600 * NS_PER_MS, True, True) == (delay.current_ns(), delay.is_hanging(), delay.is_slow())
     delay.on_finished(synced=True)
-    assert (150 * MS, 600 * MS, False, True) == (
+    assert (150 * NS_PER_MS, 600 * NS_PER_MS, False, True) == (
         delay.current_ns(),
         delay.worst_ns(),
         delay.is_hanging(),
@@ -174,7 +174,7 @@ def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
     for _ in range(4):
         delay.on_started(clock.monotonic_ns())
         delay.on_finished(synced=True)
-    assert (False, 600 * MS) == (delay.is_slow(), delay.worst_ns())
+    assert (False, 600 * NS_PER_MS) == (delay.is_slow(), delay.worst_ns())
     clock.advance_ns(WORST_WINDOW_NS + 1)
     assert (False, True) == (delay.hung_recently(), delay.worst_ns() < SLOW_NS)
 
@@ -196,7 +196,7 @@ def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
     for _ in nodes:
         hung = nodes.lead()
         hung.scheduler.hold = True
-        nodes.put(hung, b"k", timeout_ns=30_000 * MS)
+        nodes.put(hung, b"k", timeout_ns=30_000 * NS_PER_MS)
         nodes.tick(SETTINGS.raft.election_timeout_ticks)
         assert not hung.leads()
         hung.scheduler.hold = False

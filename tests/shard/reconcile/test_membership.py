@@ -12,6 +12,7 @@ from raftcache.catalog.changes.steps import UpdateMetadataStep
 from raftcache.catalog.jobs import OPERATOR, ReplicaChangeSpec
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NodeId, ReplicaId, ShardId
@@ -20,7 +21,6 @@ from raftcache.raft.core import Raft
 from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, TENURE_NS
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, ReplicatedDocument
 from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA, DocumentChanges
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import (
     CATALOG,
@@ -83,7 +83,7 @@ def test_replica_moves_while_writes_go_on(shard: ShardId, leads: bool) -> None:
     change(nodes, nodes[1], "move", source, nodes[4], shard)
     written = []
     for number in range(60):
-        written.append(nodes.put(nodes[1], b"k%d" % number, timeout_ns=20_000 * MS))
+        written.append(nodes.put(nodes[1], b"k%d" % number, timeout_ns=20_000 * NS_PER_MS))
         nodes.tick()
     nodes.until(lambda: done(nodes, shard), "the move")
     leader = nodes.lead(shard)
@@ -866,8 +866,8 @@ def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
     started_ns = nodes[2].clock.monotonic_ns()
     with pytest.raises(OutcomeUnknown):
         administer(nodes, nodes[2].administration.transfer_leader(SHARD, NodeId(3)))
-    assert nodes[2].clock.monotonic_ns() - started_ns <= 8_000 * MS
-    assert isinstance(nodes.put(nodes[2], b"k", timeout_ns=10_000 * MS).result, WriteResult)
+    assert nodes[2].clock.monotonic_ns() - started_ns <= 8_000 * NS_PER_MS
+    assert isinstance(nodes.put(nodes[2], b"k", timeout_ns=10_000 * NS_PER_MS).result, WriteResult)
 
 
 def test_status_counts_on_nobody_who_cannot_lead() -> None:

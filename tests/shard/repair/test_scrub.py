@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.shard.repair.scrub import FILE_BYTES, PASS_BYTES_MIN, PIECE_BYTES
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.scrub import STEP_BYTES
@@ -254,7 +254,7 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
     get = stored.get
 
     def cold(key: bytes) -> bytes | None:
-        node.clock.advance_ns(MS)
+        node.clock.advance_ns(NS_PER_MS)
         faults[-1] += 1
         return get(key)
 

@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Unavailable
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.messages import AppendEntries, Message, ReadIndexReply, ReadIndexRequest, SnapshotMeta
 from raftcache.shard.replica.pending_requests import ReadCounts
 from raftcache.shard.replica.reads import FOLLOWER_LAG_ENTRIES_MAX
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import GetResult, Put, Scan, ScanResult, TtlKind, WriteResult
 from tests.framework.nodes.cluster import (
@@ -244,10 +244,10 @@ def test_follower_judges_expiry_by_the_leaders_time(nodes: InProcessCluster) -> 
     """A follower serves a live key with the leader's remaining TTL, and leaves a due key to the leader."""
     leader, follower = nodes[LEADER], nodes[FOLLOWER]
     nodes.ask(leader, Put(b"k", b"new", ttl_ms=50))
-    leader.clock.advance_ns(30 * MS)
+    leader.clock.advance_ns(30 * NS_PER_MS)
     assert 20 == nodes.get(follower, b"k").result.entry.ttl_ms  # type: ignore[attr-defined]
     assert ReadCounts(by_follower=1) == counts(follower)
-    leader.clock.advance_ns(20 * MS)
+    leader.clock.advance_ns(20 * NS_PER_MS)
     assert None is value(nodes.get(follower, b"k"))
     assert ReadCounts(by_follower=1, redirected=1) == counts(follower)
     assert None is value(nodes.get(follower, b"k"))
@@ -260,7 +260,7 @@ def test_many_redirects_wait_for_no_tick(nodes: InProcessCluster) -> None:
     nodes.ask(leader, Put(b"k", b"new", ttl_ms=50, ttl_kind=TtlKind.SLIDING))
     assert b"new" == value(nodes.get(follower, b"k"))
     for _ in range(3):
-        leader.clock.advance_ns(30 * MS)
+        leader.clock.advance_ns(30 * NS_PER_MS)
         assert b"new" == value(nodes.get(follower, b"k"))
     assert ReadCounts(by_follower=1, redirected=3) == counts(follower)
 

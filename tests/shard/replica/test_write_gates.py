@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired
 from raftcache.shard.replica.write_gates import WriteGate
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import InProcessCluster
@@ -48,7 +48,7 @@ def test_blocked_write_fails_definitely_at_its_deadline() -> None:
     nodes = InProcessCluster(1)
     leader = nodes.lead()
     leader.replica().writes.add_gate(KeyGate(b"b"))
-    blocked, behind = nodes.put(leader, b"b", timeout_ns=150 * MS), nodes.put(leader, b"c")
+    blocked, behind = nodes.put(leader, b"b", timeout_ns=150 * NS_PER_MS), nodes.put(leader, b"c")
     nodes.tick(3)
     assert isinstance(blocked.result, DeadlineExpired)
     assert isinstance(behind.result, WriteResult)

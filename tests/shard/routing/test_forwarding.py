@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
     NotLeader,
     OutcomeUnknown,
@@ -40,7 +41,6 @@ from raftcache.statemachine.operations import (
 from tests.framework.properties import CHARACTERS, scaled
 
 SHARD = ShardId(3)
-MS = 1_000_000
 
 keys = st.binary(min_size=1, max_size=20)
 values = st.binary(max_size=100)
@@ -94,7 +94,7 @@ def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> 
             after.consistency,
         )
         left_ns = max(0, before.deadline_ns - now_ns)
-        assert 0 <= left_ns - (after.deadline_ns - 10**15) < MS
+        assert 0 <= left_ns - (after.deadline_ns - 10**15) < NS_PER_MS
 
 
 @given(outcomes=st.lists(results, max_size=6), order=st.randoms(use_true_random=False))

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Fenced, LeaseExpired, SessionExpired, StorageFull
 from raftcache.ids import UserId
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.lease_records import LEASES, token_of
 from raftcache.statemachine.operations import (
     GetLease,
@@ -44,7 +44,7 @@ def result_of(nodes: InProcessCluster, node: InProcessNode, operation: Operation
 
 
 def pass_ms(nodes: InProcessCluster, ms: int) -> None:
-    nodes.tick(ms * MS // nodes.settings.raft.tick_ns)
+    nodes.tick(ms * NS_PER_MS // nodes.settings.raft.tick_ns)
 
 
 def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:
@@ -56,7 +56,7 @@ def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:
     pass_ms(nodes, 3_000)
     nodes[1].crash()
     left_ms = result_of(nodes, nodes.lead(), GetLease(lease)).left_ms
-    assert 20_000 <= left_ms + (nodes[2].clock.monotonic_ns() - renewed_ns) // MS <= 20_500
+    assert 20_000 <= left_ms + (nodes[2].clock.monotonic_ns() - renewed_ns) // NS_PER_MS <= 20_500
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -128,7 +128,7 @@ def test_locks_are_renewed_and_pass_on_without_space(
 
 def test_a_wait_ends_before_its_deadline(nodes: InProcessCluster) -> None:
     """A wait for a lock returns its result before the request's deadline."""
-    waiting = nodes.ask(nodes[2], ObserveLock(b"l", 0, HOUR_MS), timeout_ns=600 * MS)
+    waiting = nodes.ask(nodes[2], ObserveLock(b"l", 0, HOUR_MS), timeout_ns=600 * NS_PER_MS)
     pass_ms(nodes, 500)
     assert 0 == waiting.result.holder
 

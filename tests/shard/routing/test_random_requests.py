@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, OutcomeUnknown
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.messages import FORWARD
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Increment, IncrementResult, Scan, WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, RecordedRpc
 
@@ -59,7 +59,7 @@ class Run:
     def submit(self, count: int) -> None:
         draw, nodes = self.random, self.nodes
         node = draw.choice(self.up())
-        timeout_ns = draw.choice([50, 500, 3_000]) * MS
+        timeout_ns = draw.choice([50, 500, 3_000]) * NS_PER_MS
         ordered = draw.random() < 0.5
         for _ in range(count):
             key = draw.choice(KEYS)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
     Corruption,
     DeadlineExpired,
@@ -25,7 +26,6 @@ from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import decode_replies, encode_requests
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.messages import FORWARD
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
@@ -69,7 +69,7 @@ def test_replaced_proposals_do_not_stop_their_replica_when_it_leads_again() -> N
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
-        lost = [nodes.put(old, b"k%d" % number, timeout_ns=60_000 * MS, ordered=True) for number in range(4)]
+        lost = [nodes.put(old, b"k%d" % number, timeout_ns=60_000 * NS_PER_MS, ordered=True) for number in range(4)]
         new = others(nodes, old)[0]
         nodes.until(lambda: any(node.leads() for node in others(nodes, old)), "another leader")
         nodes.heal()
@@ -89,7 +89,7 @@ def test_replaced_proposal_is_refused_definitely_once_another_term_commits_at_it
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
-        lost = nodes.put(old, b"k", timeout_ns=60_000 * MS, ordered=True)
+        lost = nodes.put(old, b"k", timeout_ns=60_000 * NS_PER_MS, ordered=True)
         nodes.until(lambda: any(node.leads() for node in others(nodes, old)), "another leader")
         assert [] == lost.replies
         nodes.heal()
@@ -129,7 +129,7 @@ def test_what_another_leader_committed_in_its_place_is_not_timed() -> None:
         old = nodes.lead()
         old.observer.replicated_ns.clear()
         nodes.isolate(old)
-        lost = nodes.put(old, b"k", timeout_ns=60_000 * MS, ordered=True)
+        lost = nodes.put(old, b"k", timeout_ns=60_000 * NS_PER_MS, ordered=True)
         nodes.until(lambda: any(node.leads() for node in others(nodes, old)), "another leader")
         nodes.heal()
         nodes.until(lambda: bool(lost.replies), "the reply")
@@ -148,8 +148,8 @@ def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves()
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
-        first = nodes.put(old, b"k", b"1", timeout_ns=60_000 * MS, ordered=True)
-        second = nodes.put(old, b"k", b"2", timeout_ns=60_000 * MS, ordered=True)
+        first = nodes.put(old, b"k", b"1", timeout_ns=60_000 * NS_PER_MS, ordered=True)
+        second = nodes.put(old, b"k", b"2", timeout_ns=60_000 * NS_PER_MS, ordered=True)
         nodes.until(lambda: any(node.leads() for node in others(nodes, old)), "another leader")
         new = nodes.lead()
         # The old leader hears of the new one ...
@@ -164,7 +164,7 @@ def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves()
             function(old)
         assert not old.leads()
         # ... and before its next turn another write of the same stream is there.
-        third = nodes.put(old, b"k", b"3", timeout_ns=60_000 * MS, ordered=True)
+        third = nodes.put(old, b"k", b"3", timeout_ns=60_000 * NS_PER_MS, ordered=True)
         nodes.until(lambda: all(asked.replies for asked in (first, second, third)), "all replies")
         assert isinstance(second.result, WriteResult)
         assert isinstance(third.result, WriteResult)
@@ -197,7 +197,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
 
     def submit(token: str, *, ordered: bool) -> None:
         put = Put(key if ordered else b"{s}other", token.encode())
-        deadline_ns = node.clock.monotonic_ns() + 8_000 * MS
+        deadline_ns = node.clock.monotonic_ns() + 8_000 * NS_PER_MS
         node.engine.submit([Request(token, put, slot_of(key), deadline_ns, ordered=ordered)], sink)
 
     def parked() -> list[object]:
@@ -286,7 +286,7 @@ def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: 
 
         monkeypatch.setattr(StateMachine, "read", damaged)
         sink = _Many()
-        deadline_ns = follower.clock.monotonic_ns() + 5_000 * MS
+        deadline_ns = follower.clock.monotonic_ns() + 5_000 * NS_PER_MS
         stale = Consistency.STALE
         requests = [Request(n, Get(b"k"), slot_of(b"k"), deadline_ns, consistency=stale) for n in range(3)]
         follower.engine.submit(requests, sink)
@@ -326,7 +326,7 @@ def test_reads_wait_until_their_index_is_applied() -> None:
         nodes.isolate(old)
         nodes.tick(10)
         # They wait for a leader, and are asked the moment that there is one.
-        reads = [nodes.get(node, b"k", timeout_ns=60_000 * MS) for node in others(nodes, old)]
+        reads = [nodes.get(node, b"k", timeout_ns=60_000 * NS_PER_MS) for node in others(nodes, old)]
         nodes.until(lambda: all(read.replies for read in reads), "the replies")
         for read in reads:
             assert isinstance(read.result, GetResult)
@@ -450,10 +450,10 @@ def test_age_after_a_pause_counts_from_the_request() -> None:
     freshness, asked_ns = replica.staleness, nodes[1].clock.monotonic_ns()
     freshness.unsure_after_pause = True
     freshness.tick(asked_ns)
-    freshness.detect_pause(asked_ns + 300 * MS)
+    freshness.detect_pause(asked_ns + 300 * NS_PER_MS)
     freshness.on_read_index(replica.raft.applied)
     freshness.on_applied(replica.raft.applied, replica.raft.term)
-    assert 300 == freshness.age_ms(asked_ns + 300 * MS)
+    assert 300 == freshness.age_ms(asked_ns + 300 * NS_PER_MS)
 
 
 def test_response_that_waited_through_another_pause_confirms_nothing() -> None:
@@ -462,9 +462,9 @@ def test_response_that_waited_through_another_pause_confirms_nothing() -> None:
     leader = nodes.lead()
     replica = leader.replica()
     freshness = replica.staleness
-    leader.clock.advance_ns(3_000 * MS)
+    leader.clock.advance_ns(3_000 * NS_PER_MS)
     freshness.tick(leader.clock.monotonic_ns())
-    leader.clock.advance_ns(4_000 * MS)
+    leader.clock.advance_ns(4_000 * NS_PER_MS)
     freshness.detect_pause(leader.clock.monotonic_ns())
     freshness.on_read_index(replica.raft.applied)
     freshness.on_applied(replica.raft.applied, replica.raft.term)
@@ -487,7 +487,7 @@ def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
             send(node, shard, message)
 
         leader.network.send = observe  # type: ignore[method-assign]
-        leader.clock.advance_ns(1_200 * MS)
+        leader.clock.advance_ns(1_200 * NS_PER_MS)
         asked = nodes.put(leader, b"k")
         assert {0} == {message.commit for message in sent if isinstance(message, AppendEntries)}
         nodes.until(lambda: bool(asked.replies), "the put", ticks=5)
@@ -600,7 +600,9 @@ def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
         def request(operation: Put | PutMany, sequence: int) -> Request:
             slot = slot_of(operation.key) if isinstance(operation, Put) else Slot(-1)
             stamp = SessionStamp(session, sequence, 1)
-            return Request(sequence, operation, slot, now_ns + 5_000 * MS, shard=SHARD, stamp=stamp, local_only=True)
+            return Request(
+                sequence, operation, slot, now_ns + 5_000 * NS_PER_MS, shard=SHARD, stamp=stamp, local_only=True
+            )
 
         for _ in range(2):
             sink.replies.clear()
@@ -631,8 +633,8 @@ def test_parked_requests_are_refused_after_the_leader_timeout() -> None:
         for node in others(nodes, survivor):
             node.crash()
         nodes.until(lambda: survivor.replica().raft.leader == 0, "the leader to be missed")
-        patient = nodes.put(survivor, b"k", timeout_ns=60_000 * MS)
-        hasty = nodes.put(survivor, b"k", timeout_ns=300 * MS)
+        patient = nodes.put(survivor, b"k", timeout_ns=60_000 * NS_PER_MS)
+        hasty = nodes.put(survivor, b"k", timeout_ns=300 * NS_PER_MS)
         nodes.tick(12)
         assert isinstance(patient.result, Unavailable)
         assert isinstance(hasty.result, DeadlineExpired)
@@ -644,7 +646,7 @@ def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.isolate(leader)
-        asked = [nodes.put(leader, b"k%d" % n, timeout_ns=300 * MS) for n in range(15)]
+        asked = [nodes.put(leader, b"k%d" % n, timeout_ns=300 * NS_PER_MS) for n in range(15)]
         refused = [each for each in asked if each.replies]
         assert 5 == len(refused)
         assert all(isinstance(each.result, Overloaded) for each in refused)
@@ -735,7 +737,7 @@ def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None
             node.crash()
     nodes.tick(30)
     forwarded_before = stranger.engine.router.forwarded
-    asked = [nodes.put(stranger, b"k%d" % n, timeout_ns=60_000 * MS) for n in range(50)]
+    asked = [nodes.put(stranger, b"k%d" % n, timeout_ns=60_000 * NS_PER_MS) for n in range(50)]
     nodes.tick(50)
     assert stranger.engine.router.forwarded - forwarded_before <= 100
     for node in nodes:
@@ -769,7 +771,7 @@ def test_payloads_for_other_nodes_fit_their_frames() -> None:
         node = others(nodes, leader)[0]
         sizes: list[int] = []
         nodes.hold_calls = lambda call: bool(sizes.append(len(call.payload)))  # type: ignore[func-returns-value]
-        sink, deadline_ns = _Many(), node.clock.monotonic_ns() + 5_000 * MS
+        sink, deadline_ns = _Many(), node.clock.monotonic_ns() + 5_000 * NS_PER_MS
         puts = [Put(b"k%d" % number, bytes(60 << 10), return_previous=number % 2 == 0) for number in range(30)]
         node.engine.submit([Request(put.key, put, slot_of(put.key), deadline_ns) for put in puts], sink)
         nodes.run()
@@ -785,7 +787,7 @@ def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> No
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"big", bytes(512 << 10))
-        sink, deadline_ns = _Lists(), leader.clock.monotonic_ns() + 5_000 * MS
+        sink, deadline_ns = _Lists(), leader.clock.monotonic_ns() + 5_000 * NS_PER_MS
         leader.engine.submit(
             [Request(n, Get(b"big"), slot_of(b"big"), deadline_ns, consistency=consistency) for n in range(100)], sink
         )
@@ -808,7 +810,7 @@ def test_large_values_of_many_shards_are_read_as_they_are_taken() -> None:
         for shard, key in keys.items():
             nodes.lead(shard)
             assert isinstance(nodes.put(node, key, bytes(1 << 20)).result, WriteResult)
-        sink, deadline_ns = _Lists(), node.clock.monotonic_ns() + 5_000 * MS
+        sink, deadline_ns = _Lists(), node.clock.monotonic_ns() + 5_000 * NS_PER_MS
         asked = [
             Request((n, shard), Get(key), slot_of(key), deadline_ns) for n in range(3) for shard, key in keys.items()
         ]
@@ -828,7 +830,7 @@ def test_stale_reads_that_wait_are_not_overtaken() -> None:
         nodes.put(node, b"big", bytes(1 << 20))
         sink = _Many()
         for turn in range(10):
-            deadline_ns = node.clock.monotonic_ns() + 5_000 * MS
+            deadline_ns = node.clock.monotonic_ns() + 5_000 * NS_PER_MS
             tokens = range(10 * turn, 10 * turn + (8 if turn == 0 else 4))
             node.engine.submit(
                 [Request(n, Get(b"big"), slot_of(b"big"), deadline_ns, consistency=Consistency.STALE) for n in tokens],
@@ -858,7 +860,7 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         nodes.put(node, b"big", bytes(1 << 20))
-        sink, deadline_ns = _Many(), node.clock.monotonic_ns() + 5_000 * MS
+        sink, deadline_ns = _Many(), node.clock.monotonic_ns() + 5_000 * NS_PER_MS
         keys = [b"big"] * 6 + [b"bad"] + [b"big"] * 10
         node.engine.submit(
             [Request(n, Get(key), slot_of(key), deadline_ns, consistency=consistency) for n, key in enumerate(keys)],
@@ -875,7 +877,7 @@ def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.Mon
     leader = nodes.lead()
     node = others(nodes, leader)[0]
     monkeypatch.setattr(StateMachine, "read", lambda self, *_: 1 // 0)
-    deadline_ns = node.clock.monotonic_ns() + 5_000 * MS
+    deadline_ns = node.clock.monotonic_ns() + 5_000 * NS_PER_MS
     sink = _Many()
     node.engine.submit([Request(0, Get(b"k"), slot_of(b"k"), deadline_ns, consistency=Consistency.STALE)], sink)
     nodes.tick(60)
@@ -925,7 +927,8 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
         nodes.put(leader, b"big", bytes(512 << 10))
         now_ns = follower.clock.monotonic_ns()
         requests = [
-            Request(n, Get(b"big"), slot_of(b"big"), now_ns + 5_000 * MS, consistency=consistency) for n in range(100)
+            Request(n, Get(b"big"), slot_of(b"big"), now_ns + 5_000 * NS_PER_MS, consistency=consistency)
+            for n in range(100)
         ]
         rounds = 0
         while requests:
@@ -949,7 +952,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_responses(monkeypatch
         leader = nodes.lead()
         nodes.put(leader, b"k")
         now_ns = leader.clock.monotonic_ns()
-        request = Request(0, Get(b"k"), slot_of(b"k"), now_ns + 5_000 * MS)
+        request = Request(0, Get(b"k"), slot_of(b"k"), now_ns + 5_000 * NS_PER_MS)
         waiting = [RESPONSE_BYTES_WAITING_MAX + 1, 0]
         monkeypatch.setattr(leader.engine.network, "response_bytes_waiting", lambda node: waiting[0])
         found = []
@@ -975,7 +978,7 @@ def test_reads_wait_while_responses_to_their_node_are_incomplete() -> None:
         nodes.put(leader, b"big", bytes(1 << 20))
         for node in nodes:
             node.scheduler.hold = True
-        sink, deadline_ns = _Many(), follower.clock.monotonic_ns() + 5_000 * MS
+        sink, deadline_ns = _Many(), follower.clock.monotonic_ns() + 5_000 * NS_PER_MS
         for number in range(20):
             gets = [Request((number, n), Get(b"big"), slot_of(b"big"), deadline_ns) for n in range(4)]
             put = Request((number, 4), Put(b"w", b"v"), slot_of(b"w"), deadline_ns)
@@ -1004,7 +1007,7 @@ def test_writes_that_may_return_large_values_share_entries_and_payloads_within_l
         nodes.hold_calls = lambda call: bool(payloads.append(len(call.payload)))  # type: ignore[func-returns-value]
         for node, most in ((leader, 0), (others(nodes, leader)[0], 1_000 // 32 + 1)):
             first = leader.replica().log.last_index() + 1
-            sink, deadline_ns = _Many(), node.clock.monotonic_ns() + 5_000 * MS
+            sink, deadline_ns = _Many(), node.clock.monotonic_ns() + 5_000 * NS_PER_MS
             swaps = [CompareAndSwap(b"k%d" % number, None, b"v") for number in range(1_000)]
             node.engine.submit([Request(n, swap, slot_of(swap.key), deadline_ns) for n, swap in enumerate(swaps)], sink)
             nodes.run()
@@ -1081,7 +1084,7 @@ def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     now_ns = leader.clock.monotonic_ns()
-    request = Request(0, Put(b"k", b"v"), slot_of(b"k"), now_ns + 5_000 * MS)
+    request = Request(0, Put(b"k", b"v"), slot_of(b"k"), now_ns + 5_000 * NS_PER_MS)
     responses: list[bytes] = []
     leader.engine.close()
     leader.server.env.rpc.on_request(
@@ -1102,7 +1105,7 @@ def test_large_reads_through_another_node_all_come_back_without_delay() -> None:
         for number in range(12):
             assert isinstance(nodes.put(leader, b"big%d" % number, b"x" * 900_000).result, WriteResult)
         sink = _Many()
-        deadline_ns = follower.clock.monotonic_ns() + 5_000 * MS
+        deadline_ns = follower.clock.monotonic_ns() + 5_000 * NS_PER_MS
         gets = [Request(n, Get(b"big%d" % n), slot_of(b"big%d" % n), deadline_ns) for n in range(12)]
         scan = Scan(b"big5", None, limit=1)
         scans = [Request(12 + n, scan, Slot(-1), deadline_ns, shard=SHARD) for n in range(10)]
@@ -1293,7 +1296,7 @@ def test_what_a_node_surely_refused_begins_anew() -> None:
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
-        registry, deadline_ns = node.engine.pending, node.clock.monotonic_ns() + 1_000 * MS
+        registry, deadline_ns = node.engine.pending, node.clock.monotonic_ns() + 1_000 * NS_PER_MS
         write = PendingRequest(
             Request(None, Put(b"k", b""), slot_of(b"k"), deadline_ns, retry_until_ns=deadline_ns, started=True)
         )
@@ -1346,7 +1349,7 @@ def test_sink_that_raises_loses_its_own_replies_only() -> None:
             def deliver(self, replies: list[Reply]) -> None:
                 raise KeyError("a bug")
 
-        deadline_ns = node.clock.monotonic_ns() + 5_000 * MS
+        deadline_ns = node.clock.monotonic_ns() + 5_000 * NS_PER_MS
         node.engine.submit([Request("t", Put(b"k", b""), slot_of(b"k"), deadline_ns)], Broken())
         asked = nodes.put(node, b"k")
         assert isinstance(asked.result, WriteResult)

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
-from raftcache.shard.settings import MS
 from raftcache.shard.state import checkpoints, snapshots
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import WriteResult
@@ -533,7 +533,7 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
     nodes.away(victim)
     for shard in (ShardId(1), ShardId(2), ShardId(3)):
         for number in range(200):
-            nodes.put(leader, b"%d" % number, timeout_ns=10_000 * MS, run=False)
+            nodes.put(leader, b"%d" % number, timeout_ns=10_000 * NS_PER_MS, run=False)
         nodes.run()
         leader.engine.checkpointer.begin(leader.replica(shard))
         nodes.run()

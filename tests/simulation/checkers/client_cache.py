@@ -19,10 +19,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.client.model.results import Entry
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import CATALOG_SHARD, Index, ReplicaId, Revision, ShardId
 from raftcache.shard.client_cache.recall_gate import RecallGate
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import LEASES, key_of
 from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
@@ -165,7 +165,7 @@ class ClientCacheChecker:
     def check_wait(self, operation: Operation, ticks: int) -> None:
         """Checks that one leader may hold a write back for so many of its ticks."""
         world = self._world
-        if (ticks - SLACK_TICKS) * world.settings.raft.tick_ns > world.plan.delegation_ms * MS:
+        if (ticks - SLACK_TICKS) * world.settings.raft.tick_ns > world.plan.delegation_ms * NS_PER_MS:
             world.fail("cache: long wait", f"{operation} has waited for {ticks} ticks")
 
     def leftovers(self) -> list[str]:

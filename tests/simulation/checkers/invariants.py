@@ -22,6 +22,7 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
@@ -30,7 +31,6 @@ from raftcache.raft.messages import AppendEntriesReply, Configuration, EntryKind
 from raftcache.raft.quorum import majority_of
 from raftcache.raft.ready import HardState, RaftRole
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
 from raftcache.storage.wal.wal import ReplicaLog, Wal
@@ -197,7 +197,7 @@ class InvariantChecker:
         """
         plan = self._world.plan
         slow_ms = max((fault.number for fault in plan.faults if fault.kind == "slow link"), default=0)
-        slack_ns = 2 * plan.settings.raft.election_timeout_ns + (plan.delay_ms_max + slow_ms) * MS
+        slack_ns = 2 * plan.settings.raft.election_timeout_ns + (plan.delay_ms_max + slow_ms) * NS_PER_MS
         acknowledged = self.log(shard).acknowledgements
         before = bisect_left(acknowledged, (as_of_ns - slack_ns, 0))
         newest = acknowledged[before - 1][1] if before else 0

@@ -18,13 +18,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.quorum import majority_of
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put
 from tests.simulation.checkers.convergence import run_until
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 BOUND_MS = 12_000
-TIMEOUT_NS = 500 * MS
+TIMEOUT_NS = 500 * NS_PER_MS
 """The timeout of a probe's first attempts. It grows, because in a slow world a write waits longer behind those of the
 clients.
 """
-TIMEOUT_NS_MAX = 2_000 * MS
+TIMEOUT_NS_MAX = 2_000 * NS_PER_MS
 
 
 def heal_a_majority(world: World) -> int:
@@ -100,7 +100,7 @@ def _refill_ms(world: World) -> int:
     ]
     if settings.raft.committed_bytes_max_per_ready > 1 or not missing:
         return 0
-    return 2 * max(missing) * settings.raft.tick_ns // MS + BOUND_MS // 2
+    return 2 * max(missing) * settings.raft.tick_ns // NS_PER_MS + BOUND_MS // 2
 
 
 def choose_core(world: World) -> frozenset[NodeId]:
@@ -214,7 +214,7 @@ class Probe:
             return
         self._attempt += 1
         attempt = self._attempt
-        self.world.after(self._timeout_ns + 100 * MS, lambda: self._again(attempt), kind=EventKind.CLIENT)
+        self.world.after(self._timeout_ns + 100 * NS_PER_MS, lambda: self._again(attempt), kind=EventKind.CLIENT)
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
             return
@@ -240,7 +240,7 @@ class Probe:
             if isinstance(reply.result, Overloaded):
                 # It shared an entry with others' values, which did not fit. Clients try again soon; so must the probe.
                 self.world.after(
-                    self._random.randint(1, 50) * MS, partial(self._again, self._attempt), kind=EventKind.CLIENT
+                    self._random.randint(1, 50) * NS_PER_MS, partial(self._again, self._attempt), kind=EventKind.CLIENT
                 )
             elif isinstance(reply.result, OutcomeUnknown):
                 self._timeout_ns = min(self._timeout_ns * 3 // 2, TIMEOUT_NS_MAX)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.node.engine import Engine
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.settings import MS
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World
@@ -38,7 +38,7 @@ class QuiescenceChecker:
             if self._is_cut_off(engine, replica):
                 ticks = self._cut_off_ticks[replica] = before.get(replica, 0) + 1
                 slow_ms = max((fault.number for fault in world.plan.faults if fault.kind == "slow link"), default=0)
-                on_its_way_ticks = 2 * (world.plan.delay_ms_max + slow_ms) * MS // settings.raft.tick_ns + 2
+                on_its_way_ticks = 2 * (world.plan.delay_ms_max + slow_ms) * NS_PER_MS // settings.raft.tick_ns + 2
                 if ticks > settings.raft.election_timeout_ticks + on_its_way_ticks:
                     world.fail(
                         "quiesced too long", f"replica {replica.replica_id} of shard {replica.shard}, for {ticks} ticks"

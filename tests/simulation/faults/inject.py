@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 
 from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.jobs import JobState, SplitSpec
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.settings import MS
 from raftcache.storage.wal.format import OFFSET_BITS, SEGMENT_HEADER_BYTES
 from raftcache.storage.wal.hard_state import hard_state_paths
 from tests.simulation.faults.damage_budget import state_files
@@ -54,12 +54,12 @@ HEIR_MS = 20
 def inject(world: World) -> None:
     """Schedules all faults of the world's plan."""
     for node in world.nodes.values():
-        world.after(DEGRADED_AFTER_MS * MS, node.free_disk, kind=EventKind.FAULT)
+        world.after(DEGRADED_AFTER_MS * NS_PER_MS, node.free_disk, kind=EventKind.FAULT)
     armed: list[Fault] = []
     world.splits.on_step.append(partial(_on_split_step, armed))
     for fault in world.plan.faults:
         action = partial(armed.append, fault) if fault.step else partial(_do, world, fault)
-        world.after(fault.at_ms * MS, action, kind=EventKind.FAULT)
+        world.after(fault.at_ms * NS_PER_MS, action, kind=EventKind.FAULT)
 
 
 def _on_split_step(armed: list[Fault], step: str, node: SimulatedNode) -> None:
@@ -91,18 +91,18 @@ def _do(world: World, fault: Fault) -> None:
         # A fault may hit a leader while another node is briefly out, because faults of leaders cause the elections.
         if world.now_ns < (world.outage_until_ns if leader is None else world.leader_back_ns):
             return
-        world.outage_until_ns = world.now_ns + (fault.for_ms + RECOVERY_MS) * MS
+        world.outage_until_ns = world.now_ns + (fault.for_ms + RECOVERY_MS) * NS_PER_MS
         if leader is not None:
             world.leader_back_ns = world.outage_until_ns
     if leader is not None:
         for later_ms in range(0, fault.for_ms + 1_500, VISIT_MS):
-            world.after(later_ms * MS, partial(_visit, world, leader), kind=EventKind.CLIENT)
+            world.after(later_ms * NS_PER_MS, partial(_visit, world, leader), kind=EventKind.CLIENT)
         if fault.kind == "isolate":
             # Another node campaigns at once. It must not win while the old leader's lease may still hold.
             heir = world.nodes[
                 [other for other in world.nodes if other != leader][fault.number % (len(world.nodes) - 1)]
             ]
-            world.after(HEIR_MS * MS, partial(_campaign, heir), kind=EventKind.FAULT, node=heir)
+            world.after(HEIR_MS * NS_PER_MS, partial(_campaign, heir), kind=EventKind.FAULT, node=heir)
     node = world.nodes.get(NodeId(fault.node))
     world.note(fault.node, f"* {fault.kind}{f' n{fault.to}' if fault.to else ''} {fault.how}".rstrip())
     world.checker.tally[f"fault: {fault.kind}"] = world.checker.tally.get(f"fault: {fault.kind}", 0) + 1
@@ -118,14 +118,14 @@ def _do(world: World, fault: Fault) -> None:
         case "alone with learner":
             world.alone_with_learner_ms = fault.for_ms
         case "slow link":
-            world.slow[_link(fault)] = fault.number * MS
+            world.slow[_link(fault)] = fault.number * NS_PER_MS
 
             def restore_speed() -> None:
                 world.slow.pop(_link(fault), None)
 
-            world.after(fault.for_ms * MS, restore_speed, kind=EventKind.FAULT)
+            world.after(fault.for_ms * NS_PER_MS, restore_speed, kind=EventKind.FAULT)
         case "silence catalog":
-            world.catalog_silent_until_ns = max(world.catalog_silent_until_ns, world.now_ns + fault.for_ms * MS)
+            world.catalog_silent_until_ns = max(world.catalog_silent_until_ns, world.now_ns + fault.for_ms * NS_PER_MS)
         case "cancel splits":
             _cancel_splits(world)
         case "crash all":
@@ -227,15 +227,15 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
             node.disk.inject(fault.how, errno.EIO)
         case "full disk":
             node.disk.capacity_bytes = node.disk.used_bytes() + fault.number
-            world.after(fault.for_ms * MS, node.free_disk, kind=EventKind.FAULT)
+            world.after(fault.for_ms * NS_PER_MS, node.free_disk, kind=EventKind.FAULT)
         case "slow disk":
-            until = world.now_ns + fault.for_ms * MS
+            until = world.now_ns + fault.for_ms * NS_PER_MS
             node.disk_slow_until = max(node.disk_slow_until, until)
             if world.settings.storage.sync_inline_below_us >= 0:
                 # The node syncs on its event loop, so a slow disk pauses the loop.
                 node.paused_until = max(node.paused_until, until)
         case "pause":
-            node.paused_until = max(node.paused_until, world.now_ns + fault.for_ms * MS)
+            node.paused_until = max(node.paused_until, world.now_ns + fault.for_ms * NS_PER_MS)
             if fault.how == "cut":
                 world.isolate(node.node, fault.for_ms + 1_500)
         case "clock":

@@ -12,8 +12,9 @@ from itertools import permutations
 
 import pytest
 
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import Index, NodeId, ShardId
-from raftcache.shard.settings import MS, EngineSettings
+from raftcache.shard.settings import EngineSettings
 from tests.framework.settings import with_settings
 from tests.simulation.checkers.convergence import run_until
 from tests.simulation.checkers.liveness import BOUND_MS, TIMEOUT_NS, Probe, heal_a_majority
@@ -107,7 +108,7 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     it.
     """
     world = started(calm_plan(EngineSettings()))
-    world.run_until(world.now_ns + 500 * MS)
+    world.run_until(world.now_ns + 500 * NS_PER_MS)
     victim = follower_of(world)
     raft = victim.engine.local(SHARD).raft
     victim.end("a power cut", "cut", 60_000)
@@ -153,7 +154,7 @@ def test_a_shard_that_answers_slowly_is_alive() -> None:
 def test_logs_that_refill_one_entry_in_each_tick_are_alive() -> None:
     """The liveness check waits beyond its bound while all replicas of a shard fetch their entries one by one."""
     world = started(calm_plan(with_settings(EngineSettings(), committed_bytes_max_per_ready=1)), writes=150)
-    world.run_until(world.now_ns + 2_000 * MS)
+    world.run_until(world.now_ns + 2_000 * NS_PER_MS)
     for node in world.nodes.values():
         log, index = node.engine.local(SHARD).log, Index(5 * node.node)
         segment, offset = log._find_segment(log.segment_of(index)), log._offsets[index - log.start_index - 1]
@@ -174,7 +175,7 @@ def test_callbacks_keep_their_order_when_a_node_is_healed() -> None:
     scheduler.call_soon(lambda: order.append("before"))
     world.heal(frozenset(world.nodes))
     scheduler.call_soon(lambda: order.append("after"))
-    world.run_until(200 * MS)
+    world.run_until(200 * NS_PER_MS)
     assert order == ["before", "after"]
 
 
@@ -187,7 +188,7 @@ def test_a_livelock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         world.after(0, again)
 
     again()
-    world.run_until(MS)
+    world.run_until(NS_PER_MS)
     assert [problem.kind for problem in world.problems] == ["livelock"]
 
 
@@ -200,10 +201,10 @@ def test_the_age_of_a_forwarded_read_may_come_from_a_slower_clock() -> None:
     world = started(replace(plan, fast_clock_node=gateway))
     behind = follower_of(world).node
     island = {gateway, behind}
-    world.run_until(world.now_ns + 500 * MS)
+    world.run_until(world.now_ns + 500 * NS_PER_MS)
     world.cut([(a, b) for a, b in permutations(world.nodes, 2) if (a in island) != (b in island)], 0)
     write(world)
-    world.run_until(world.now_ns + 10_000 * MS)
+    world.run_until(world.now_ns + 10_000 * NS_PER_MS)
     world.reachable = lambda: [world.nodes[gateway]]
     StaleReader(world).start()
     advance_until(world, lambda: "stale reads" in world.checker.tally)

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, WriteResult
 from tests.simulation.checkers.history import Event
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
     from tests.simulation.world.world import World
 
-GRACE_NS = 500 * MS
+GRACE_NS = 500 * NS_PER_MS
 """How long after its deadline a client still waits for a reply."""
 VISITOR = -1
 """The client number under which `visit` records its operations."""
@@ -48,7 +48,7 @@ class Client:
         self._later(self.random.randrange(50))
 
     def _later(self, delay_ms: int) -> None:
-        self.world.after(delay_ms * MS, self._next, kind=EventKind.CLIENT)
+        self.world.after(delay_ms * NS_PER_MS, self._next, kind=EventKind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:
@@ -85,7 +85,7 @@ def visit(world: World, node: SimulatedNode) -> None:
     if node.server is not None:
         for key in KEYS:
             ask_and_record(world, Event(VISITOR, "get", key, None, world.now_ns), Get(key), node, lambda ok: None)
-        key, value = KEYS[world.now_ns // MS % len(KEYS)], b"%d.%d" % (VISITOR, len(world.history.events))
+        key, value = KEYS[world.now_ns // NS_PER_MS % len(KEYS)], b"%d.%d" % (VISITOR, len(world.history.events))
         ask_and_record(world, Event(VISITOR, "put", key, value, world.now_ns), Put(key, value), node, lambda ok: None)
 
 
@@ -94,7 +94,7 @@ def ask_and_record(
 ) -> None:
     """Sends `operation` to `node`, records it in the history as `event`, and tells `done` whether it has succeeded."""
     world.history.events.append(event)
-    timeout_ns = world.plan.client_timeout_ms * MS
+    timeout_ns = world.plan.client_timeout_ms * NS_PER_MS
     request = Request(None, operation, slot_of(event.key), node.clock.monotonic_ns() + timeout_ns)
     sink = _Sink(world, event, node, done)
     world.submit(node, request, sink)
@@ -155,7 +155,7 @@ class StaleReader:
 
     def start(self) -> None:
         every_ms = max(STALE_EVERY_MS, self.world.plan.pause_ms_max // 4)
-        self.world.after(self.random.randrange(1, every_ms) * MS, self._next, kind=EventKind.CLIENT)
+        self.world.after(self.random.randrange(1, every_ms) * NS_PER_MS, self._next, kind=EventKind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:
@@ -172,9 +172,9 @@ class StaleReader:
                     # measured by the serving node's clock, which may be slow. Any node may serve a forwarded read.
                     servers = [node] if reply.shard in local & _readable_shards(node) else world.nodes.values()
                     age_ms = reply.age_ms * 100 // min(each.clock.speed_percent for each in servers) + 2
-                    world.checker.read_stale(reply.shard, reply.index, asked_ns - age_ms * MS)
+                    world.checker.read_stale(reply.shard, reply.index, asked_ns - age_ms * NS_PER_MS)
 
-            deadline_ns = node.clock.monotonic_ns() + world.plan.client_timeout_ms * MS
+            deadline_ns = node.clock.monotonic_ns() + world.plan.client_timeout_ms * NS_PER_MS
             request = Request(None, Get(key), slot_of(key), deadline_ns, consistency=Consistency.STALE)
             world.submit(node, request, _CallbackSink(node, node.generation, told))
         self.start()

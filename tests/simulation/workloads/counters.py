@@ -11,10 +11,10 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
 from raftcache.ids import ShardId, Slot, UserId
 from raftcache.shard.request import Reply, Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     Increment,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
     from tests.simulation.world.world import World
 
-TIMEOUT_NS = 700 * MS
+TIMEOUT_NS = 700 * NS_PER_MS
 """The timeout of one attempt. It is shorter than an outage, so that there are retries."""
 
 USER = UserId(7)
@@ -70,7 +70,7 @@ class Counter:
 
     def start(self) -> None:
         self.values = []
-        self.world.after(self.random.randrange(100) * MS, self._next, kind=EventKind.CLIENT)
+        self.world.after(self.random.randrange(100) * NS_PER_MS, self._next, kind=EventKind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:
@@ -85,27 +85,27 @@ class Counter:
         node = self._node()
         owner = node.engine.owner(slot_of(self.key)) if node is not None and node.engine is not None else ShardId(-1)
         if node is None or owner < 0:
-            self.world.after(100 * MS, self._next, kind=EventKind.CLIENT)
+            self.world.after(100 * NS_PER_MS, self._next, kind=EventKind.CLIENT)
             return
         self.shard = owner
 
         def opened(result: Result | RaftCacheError | None) -> None:
             if isinstance(result, SessionResult):
                 self.session, self.sequence = result.session, 0
-            self.world.after(self.random.randrange(1, 50) * MS, self._next, kind=EventKind.CLIENT)
+            self.world.after(self.random.randrange(1, 50) * NS_PER_MS, self._next, kind=EventKind.CLIENT)
 
         self._submit(node, OpenSession(Requester(USER)), Slot(-1), None, opened)
 
     def _increment(self) -> None:
         node = self._node()
         if node is None:
-            self.world.after(100 * MS, self._increment, kind=EventKind.CLIENT)
+            self.world.after(100 * NS_PER_MS, self._increment, kind=EventKind.CLIENT)
             return
         stamp = SessionStamp(self.session, self.sequence, self.sequence, USER)
         self._submit(node, Increment(self.key), slot_of(self.key), stamp, self._answered)
 
     def _answered(self, result: Result | RaftCacheError | None) -> None:
-        pause_ns = self.random.randrange(1, 150) * MS
+        pause_ns = self.random.randrange(1, 150) * NS_PER_MS
         if (
             isinstance(result, IncrementResult)
             and self.loses_replies
@@ -113,7 +113,7 @@ class Counter:
             and self.random.random() < 0.5
         ):
             self.retries += 1
-            self.world.after(self.random.choice([500, 2_500]) * MS, self._increment, kind=EventKind.CLIENT)
+            self.world.after(self.random.choice([500, 2_500]) * NS_PER_MS, self._increment, kind=EventKind.CLIENT)
         elif isinstance(result, IncrementResult):
             self.acknowledged += 1
             assert self.values is not None
@@ -155,7 +155,7 @@ class Counter:
         request = Request(None, operation, slot, deadline_ns, shard=shard, stamp=stamp)
         sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
-        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
+        self.world.after(TIMEOUT_NS + 100 * NS_PER_MS, sink.give_up, kind=EventKind.CLIENT)
 
     def problems(self, value: int) -> list[str]:
         """Returns what is wrong, given that the cluster has `value` for this counter."""

@@ -6,9 +6,9 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import Get, Operation, Result
 from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
@@ -47,7 +47,7 @@ class Feature:
 
     def later(self, most_ms: int, function: Callable[[], None]) -> None:
         """Calls `function` after a random pause of up to `most_ms`, unless the clients have stopped by then."""
-        pause_ns = self.random.randint(1, most_ms) * MS
+        pause_ns = self.random.randint(1, most_ms) * NS_PER_MS
         self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=EventKind.CLIENT)
 
     def ask(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
@@ -60,13 +60,13 @@ class Feature:
             return
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
-            self.world.after(100 * MS, lambda: done(None), kind=EventKind.CLIENT)
+            self.world.after(100 * NS_PER_MS, lambda: done(None), kind=EventKind.CLIENT)
             return
         node = self.random.choice(nodes)
         request = Request(None, operation, operation.check(CEILINGS), node.clock.monotonic_ns() + TIMEOUT_NS)
         sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
-        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
+        self.world.after(TIMEOUT_NS + 100 * NS_PER_MS, sink.give_up, kind=EventKind.CLIENT)
 
     def shard_time_passed_ms(self, key: bytes, since_ns: int) -> int:
         """Returns an upper bound on how far the time of the key's shard has advanced since `since_ns`, allowing for
@@ -74,4 +74,4 @@ class Feature:
         """
         world, shards = self.world, self.world.shards_of(key)
         outages_ms = sum(passed_ms for at_ns, of, passed_ms in world.outages if of in shards and at_ns >= since_ns)
-        return (world.now_ns - since_ns) * (100 + world.plan.clock_drift_percent) // 100 // MS + outages_ms + 2
+        return (world.now_ns - since_ns) * (100 + world.plan.clock_drift_percent) // 100 // NS_PER_MS + outages_ms + 2

@@ -25,11 +25,11 @@ from raftcache.catalog.jobs import (
     UndrainSpec,
 )
 from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata
+from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.convert import BY_PLANNER
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.settings import MS
 from tests.simulation.workloads.feature import Feature
 from tests.simulation.workloads.operator import VOTERS_MIN, Operator, Transform
 
@@ -97,7 +97,7 @@ class JobWorkload(Feature):
         no host to move to.
         """
         world = self.world
-        world.after(CHORES_MS * MS, self._chores)
+        world.after(CHORES_MS * NS_PER_MS, self._chores)
         if (through := self._member()) is None:
             return
         metadata = newest_metadata(world)
@@ -148,7 +148,7 @@ class JobWorkload(Feature):
             node = nodes.get(voter)
             if node is None or not world.checker.wal_of(node).log(voter).last_index():
                 return False
-            return not node.lost_ns or world.now_ns < max(node.lost_ns, leader.paused_until) + NOTICED_MS * MS
+            return not node.lost_ns or world.now_ns < max(node.lost_ns, leader.paused_until) + NOTICED_MS * NS_PER_MS
 
         if len(after) < VOTERS_MIN or sum(map(live, after)) < min(len(after), sum(map(live, before))):
             world.fail("live voters", f"shard {replica.shard} goes from {before} to {after}")
@@ -161,7 +161,7 @@ class JobWorkload(Feature):
         left = [f"job {job.id} ({job.what}) waits for {job.note}" for job in metadata.open_jobs()]
         if metadata.epoch != self._epoch:
             self._epoch, self._epoch_since_ns = metadata.epoch, self.world.now_ns
-        if self.world.now_ns < self._epoch_since_ns + STILL_MS * MS:
+        if self.world.now_ns < self._epoch_since_ns + STILL_MS * NS_PER_MS:
             left.append("the metadata still changes")
         held = Counter(placed.node for shard in metadata.shards.values() for placed in shard.replicas)
         for shard in metadata.shards.values():

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 from raftcache.catalog.changes.membership import with_replica_change
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
 from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ShardId
 from raftcache.shard.reconcile.replicated_document import pack_document
 from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
-from raftcache.shard.settings import MS
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -55,7 +55,7 @@ class Operator:
                 self._act()
             self._again()
 
-        world.after(self._random.randrange(world.plan.operate_every_ms) * MS, act)
+        world.after(self._random.randrange(world.plan.operate_every_ms) * NS_PER_MS, act)
 
     def _act(self) -> None:
         world, draw = self._world, self._random
@@ -99,7 +99,7 @@ class Operator:
         def tell(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, ClusterMetadata) and through.network is not None:
                 payload = pack_document(outcome)
-                deadline_ns = through.clock.monotonic_ns() + 1_000 * MS
+                deadline_ns = through.clock.monotonic_ns() + 1_000 * NS_PER_MS
                 through.network.request(entry.node, JOIN_CLUSTER.number, payload, lambda _: None, deadline_ns)
 
         engine.replicated_metadata.update(joined, tell)

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -85,7 +85,7 @@ class Pipeline:
         self._later(self._open)
 
     def _later(self, function: Callable[[], None], within_ms: int = 100) -> None:
-        self.world.after(self.random.randrange(1, within_ms) * MS, function, kind=EventKind.CLIENT)
+        self.world.after(self.random.randrange(1, within_ms) * NS_PER_MS, function, kind=EventKind.CLIENT)
 
     def _keys(self) -> list[bytes]:
         return [b"{pipe%d.%d}%s" % (self.number, self.generation, name) for name in (b"a", b"b")]
@@ -192,7 +192,7 @@ class Pipeline:
     ) -> None:
         sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
-        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
+        self.world.after(TIMEOUT_NS + 100 * NS_PER_MS, sink.give_up, kind=EventKind.CLIENT)
 
     def _node(self) -> SimulatedNode | None:
         up = [node for node in self.world.reachable() if node.engine is not None]

@@ -19,8 +19,8 @@ from faults.scenarios.exchange import Exchange
 from faults.scenarios.hashes import Hashes
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
 from faults.scenarios.scenario import Scenario
+from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
-from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE
 from tests.framework.statemachine.collections import page_problem
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 CLIENTS = 6
-BURST_NS = 60 * MS
+BURST_NS = 60 * NS_PER_MS
 """Idle clients begin their next operations together, at multiples of this time, so that the operations race."""
-BURST_SPREAD_NS = 4 * MS
+BURST_SPREAD_NS = 4 * NS_PER_MS
 TIMEOUTS_MS = (300, 2_000, 6_000, 6_000)
 """The times after which a client hangs up. The shortest ends some commands while they block, and the longest outlasts
 `redis.deadline_ms`.
@@ -158,7 +158,9 @@ class _RedisClient:
         self.exchange, self._start_ns = exchange, world.now_ns
         self._generations = {node.node: node.generation for node in nodes}
         self._socket.send(exchange.begin())
-        world.after(self._random.choice(TIMEOUTS_MS) * MS, lambda: self._give_up(exchange), kind=EventKind.CLIENT)
+        world.after(
+            self._random.choice(TIMEOUTS_MS) * NS_PER_MS, lambda: self._give_up(exchange), kind=EventKind.CLIENT
+        )
 
     def _on_data(self, data: bytes) -> None:
         exchange = self.exchange

@@ -8,9 +8,9 @@ in the end                  every watcher has reached its shards' revisions
 import re
 from functools import partial
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Compacted, InvalidRequest, RaftCacheError
 from raftcache.ids import ShardId
-from raftcache.shard.settings import MS
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition
@@ -74,7 +74,7 @@ class WatchClient:
     def act(self) -> None:
         """Does one random action, and schedules the next: it connects, stalls, resumes or disconnects."""
         random, connection, calm = self.feature.random, self.connection, self.feature.stopped
-        self.world.after(random.randint(1, 400) * MS, self.act, kind=EventKind.CLIENT)
+        self.world.after(random.randint(1, 400) * NS_PER_MS, self.act, kind=EventKind.CLIENT)
         if connection is not None:
             connection.accepting = calm or random.random() < 0.7
             if connection.generation != connection.node.generation or (not calm and random.random() < 0.1):

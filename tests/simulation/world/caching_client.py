@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Literal
 from raftcache.client.local_cache.protocol import CacheProtocol
 from raftcache.client.local_cache.store import CopyStore
 from raftcache.client.model.results import Entry
+from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.cache import TOKEN_BYTES, CacheStream
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.server.listeners import build_routes
-from raftcache.shard.settings import MS
 from raftcache.v1.cache_pb2 import CacheRequest, CacheResponse
 from tests.framework.gateway.memory_node import call_of
 from tests.simulation.world.event_kinds import EventKind
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 CACHE_BYTES = (0, 2_500, 8_000, *[1 << 20] * 7)
 """The sizes from which a client draws that of its cache. The small ones hold no copy, three copies and eleven."""
-REDIAL_NS = 300 * MS
+REDIAL_NS = 300 * NS_PER_MS
 """How long a client leaves a node alone whose stream has ended without a response."""
 
 
@@ -48,7 +48,7 @@ class SimulatedCachingClient:
         drift, booted_s = world.plan.clock_drift_percent, draw.randrange(1_000)
         self.speed = 1 + world.plan.drift_percent_of(drawn=draw.choice([-drift, -drift, 0, drift])) / 100
         self.store = CopyStore(draw.choice(CACHE_BYTES), lambda: booted_s + world.now_ns * self.speed / 1e9)
-        self.delay_ns_max = draw.choice([1, 1, 20]) * MS
+        self.delay_ns_max = draw.choice([1, 1, 20]) * NS_PER_MS
         self._faults_until_ns: dict[str, int] = {}
         self._protocols: dict[SimulatedNode, CacheProtocol] = {}
         self._streams: dict[SimulatedNode, _Stream] = {}
@@ -68,12 +68,12 @@ class SimulatedCachingClient:
 
     def inject(self, fault: Fault) -> None:
         """Begins a fault whose `how` is one of `plan.CACHE_FAULTS`."""
-        self._faults_until_ns[fault.how] = self.world.now_ns + fault.for_ms * MS
+        self._faults_until_ns[fault.how] = self.world.now_ns + fault.for_ms * NS_PER_MS
         for stream in list(self._streams.values()):
             if fault.how == "reset":
-                stream.disconnect(node_ns=0, client_ns=fault.for_ms * MS)
+                stream.disconnect(node_ns=0, client_ns=fault.for_ms * NS_PER_MS)
             elif fault.how == "reconnect":
-                stream.disconnect(node_ns=fault.for_ms * MS, client_ns=0)
+                stream.disconnect(node_ns=fault.for_ms * NS_PER_MS, client_ns=0)
 
     def fault_ns(self, *kinds: str) -> int:
         """Returns for how much longer the client has a fault of one of these kinds, or 0."""
@@ -171,7 +171,7 @@ class _Stream:
             self.protocol.on_response(CacheResponse.FromString(data))
         self.write(self.protocol.take_requests())
         if (seconds := self.protocol.next_due() - client.store.now()) < math.inf:
-            self.wake(int(seconds / client.speed * 1e9) + MS)
+            self.wake(int(seconds / client.speed * 1e9) + NS_PER_MS)
 
     def _arrive(self, messages: list[bytes | None]) -> None:
         self._unread += messages
@@ -198,13 +198,15 @@ class _Stream:
     def _to_node(self, function: Callable[[], None]) -> None:
         if self.node.generation != self._generation:
             # The machine responds with a reset, or not at all.
-            self.disconnect(node_ns=0, client_ns=self._client.random.choice([1, 2_500]) * MS)
+            self.disconnect(node_ns=0, client_ns=self._client.random.choice([1, 2_500]) * NS_PER_MS)
         self._requests_due_ns = max(self._requests_due_ns, self._arrival_ns("cut"))
         self._at_node(self._requests_due_ns - self._world.now_ns, lambda: self._is_broken or function())
 
     def _to_client(self, messages: list[bytes | None]) -> None:
         client = self._client
-        lag_ns = client.random.randrange(2 * self._world.plan.delegation_ms * MS) if client.fault_ns("lag") else 0
+        lag_ns = (
+            client.random.randrange(2 * self._world.plan.delegation_ms * NS_PER_MS) if client.fault_ns("lag") else 0
+        )
         self._responses_due_ns = max(self._responses_due_ns, self._arrival_ns("cut", "cut responses") + lag_ns)
         delay_ns = self._responses_due_ns - self._world.now_ns
         self._world.after(delay_ns, lambda: self._is_broken or self._arrive(messages), kind=EventKind.MESSAGE)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
 from raftcache.raft.messages import (
@@ -18,7 +19,6 @@ from raftcache.raft.messages import (
     RequestVote,
     VoteReply,
 )
-from raftcache.shard.settings import MS
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.transport.requests import decode_error, encode_error
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
     from tests.simulation.world.world import World
 
-STALL_NS = 3_000 * MS
+STALL_NS = 3_000 * NS_PER_MS
 """After this long, the sender of a snapshot gives up."""
 
 
@@ -112,11 +112,11 @@ class SimulatedNetwork:
             peer.server.env.rpc.on_request(owner.node, kind, payload, respond)
 
         if node not in world.nodes or not self.connected(node):
-            world.after(MS, lambda: answer(Unavailable(f"node {node} is not connected")), node=owner)
+            world.after(NS_PER_MS, lambda: answer(Unavailable(f"node {node} is not connected")), node=owner)
             return
         if world.copies(owner.node, node):
             world.deliver(owner.node, node, payload, arrive)
-        wait_ns = max(0, min(deadline_ns - owner.clock.monotonic_ns(), 2_000 * MS))
+        wait_ns = max(0, min(deadline_ns - owner.clock.monotonic_ns(), 2_000 * NS_PER_MS))
         world.after(wait_ns, lambda: answer(OutcomeUnknown(f"node {node} did not answer")), node=owner)
 
     def request_address(
@@ -174,7 +174,7 @@ class SimulatedNetwork:
         if world.copies(owner.node, node):
             world.deliver(owner.node, node, reader.digest, arrive)
         else:
-            world.after(500 * MS, lambda: done(False), node=owner)
+            world.after(500 * NS_PER_MS, lambda: done(False), node=owner)
         if owner.armed == "InstallSnapshot":
             owner.message_left()
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from raftcache.catalog.metadata import NodeMetadata
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
 from raftcache.ids import NodeId
 from raftcache.node.engine import Engine
@@ -22,7 +23,6 @@ from raftcache.node.node import Node
 from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.env import Env
 from raftcache.shard.rpc.endpoint import RpcEndpoint
-from raftcache.shard.settings import MS
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.background import do_nothing
 from raftcache.storage.state.store import StateStore
@@ -47,11 +47,11 @@ RESTART_MS = 300
 """The delay before a process that ended itself is restarted."""
 
 
-SLOW_SYNC_NS = 30 * MS
+SLOW_SYNC_NS = 30 * NS_PER_MS
 """The extra time of each sync on a permanently slow disk. It is short enough that a backlog clears within the liveness
 bound, even with one entry in flight that waits for two syncs: its own and another shard's.
 """
-HANGS_ON_NS = 100 * MS
+HANGS_ON_NS = 100 * NS_PER_MS
 """How often blocked disk work checks whether the disk still hangs."""
 
 
@@ -81,7 +81,7 @@ class SimulatedClock:
         return self._world.now_ns * self.speed_percent // 100
 
     def wall_ms(self) -> int:
-        return self._world.now_ns // MS + self._offset_ms
+        return self._world.now_ns // NS_PER_MS + self._offset_ms
 
     def jump_wall_ms(self, difference_ms: int) -> None:
         self._offset_ms += difference_ms
@@ -259,7 +259,7 @@ class SimulatedNode:
         world.note(self.node, f"END ({how}) {reason}")
         if not self.impostor:
             world.checker.after_end(self)
-        world.after(max(1, for_ms) * MS, self.restart, node=self)
+        world.after(max(1, for_ms) * NS_PER_MS, self.restart, node=self)
 
     def restart(self) -> None:
         """Starts a new process, unless one is running or the node must stay down, and handles a start that fails."""
@@ -364,7 +364,7 @@ class _Scheduler:
         """Runs a state's background task called `name` after a random delay, and as slowly as the disk is."""
         owner, world = self._owner, self._world
         slowest_ms = world.plan.verification_ms_max if name == "verification" else world.plan.task_ms_max
-        delay_ns = int(world.random.random() * slowest_ms * MS)
+        delay_ns = int(world.random.random() * slowest_ms * NS_PER_MS)
         world.after(delay_ns, partial(self.run_blocking, run, do_nothing), kind=EventKind.DISK, node=owner)
 
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
@@ -378,7 +378,7 @@ class _Scheduler:
             self.call_soon(done)
 
         slowest_ms = 2 if owner.node in world.healed else world.plan.sync_ms_max
-        delay_ns = 1 + int(world.random.random() * slowest_ms * MS)
+        delay_ns = 1 + int(world.random.random() * slowest_ms * NS_PER_MS)
         if owner.degraded == "slow disk":
             delay_ns += SLOW_SYNC_NS
         delay_ns = max(delay_ns, owner.disk_slow_until - world.now_ns)

@@ -4,7 +4,8 @@ that failed.
 
 from __future__ import annotations
 
-NS_PER_MS = 1_000_000
+from raftcache.clock import NS_PER_MS
+
 LANE_WIDTH = 36
 
 

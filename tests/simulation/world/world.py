@@ -25,11 +25,11 @@ from zlib import crc32
 
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import initial_metadata
+from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
 from raftcache.storage.backup.archive import BackupArchive
@@ -48,7 +48,7 @@ from tests.simulation.world.timeline import Timeline
 
 TICK, TURN = EventKind.TICK, EventKind.TURN
 _STAMP = struct.Struct("<QQII")
-HEALED_DELAY_NS = 1 * MS
+HEALED_DELAY_NS = 1 * NS_PER_MS
 DELAY_NS_MIN = 50_000
 EVENTS_PER_INSTANT_MAX = 200_000
 """More events than this at one simulated time are reported as a livelock, because time would never advance."""
@@ -252,7 +252,7 @@ class World:
         if a in self.healed:
             delay_ns = DELAY_NS_MIN + int(self.random.random() * HEALED_DELAY_NS)
         else:
-            delay_ns = DELAY_NS_MIN + int(self.random.random() * self.plan.delay_ms_max * MS)
+            delay_ns = DELAY_NS_MIN + int(self.random.random() * self.plan.delay_ms_max * NS_PER_MS)
             delay_ns += self.slow.get((a, b), 0)
         if a in self.healed or not self.plan.reorder:
             # As on one TCP connection, no message overtakes another.
@@ -282,7 +282,7 @@ class World:
                     del cuts[pair]
 
         if for_ms:
-            self.after(for_ms * MS, reconnect, kind=EventKind.FAULT)
+            self.after(for_ms * NS_PER_MS, reconnect, kind=EventKind.FAULT)
 
     def isolate(self, alone: NodeId, for_ms: int) -> None:
         """Cuts all links to and from the node for `for_ms`."""
@@ -310,9 +310,9 @@ class World:
         self.checker.count("fault: alone with a learner")
         island = {leader.node, learner}
         self.cut([(a, b) for a in self.nodes for b in self.nodes if a != b and (a in island) != (b in island)], for_ms)
-        leader.paused_until = max(leader.paused_until, self.now_ns + (for_ms - 1_500) * MS)
+        leader.paused_until = max(leader.paused_until, self.now_ns + (for_ms - 1_500) * NS_PER_MS)
         for later_ms in range(0, 1_500, 100):
-            self.after((for_ms - 1_500 + later_ms) * MS, lambda: visit(self, leader), kind=EventKind.CLIENT)
+            self.after((for_ms - 1_500 + later_ms) * NS_PER_MS, lambda: visit(self, leader), kind=EventKind.CLIENT)
 
     def submit(self, node: SimulatedNode, request: Request, sink: ReplySink) -> None:
         """Delivers a client's request to the node: at once, or when its pause ends, or never if its process ends

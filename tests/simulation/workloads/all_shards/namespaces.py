@@ -18,13 +18,13 @@ from functools import partial
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.cli.backup.restore import restore_requests
+from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.node.admin.namespaces import NamespaceAdmin, _version
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import Namespace, NamespaceStats
@@ -40,7 +40,7 @@ COPY, OLD, RESTORING = f"{NAME}.converting", f"{NAME}.old", f"{RESTORED}.restori
 SECRET = b"secret"
 """A key that is written only to `OLD`, in which the user has no right."""
 KEYS_MAX = 60
-OUTAGE_NS_MAX = 3_500 * MS
+OUTAGE_NS_MAX = 3_500 * NS_PER_MS
 """How soon after FLUSHDB has ended the database must serve. A leader pulls the cluster metadata every 2 s."""
 
 
@@ -137,7 +137,7 @@ class NamespaceWorkload(SequentialWorkload):
         if isinstance((yield partial(self.admin, lambda node: PeerClient(node).update_metadata(revoke))), Exception):
             return
         # A node's clock may be slow, and it looks at it once in a tick.
-        refused_from_ns = self.world.now_ns + 3 * AUTH_GRACE_MS // 2 * MS
+        refused_from_ns = self.world.now_ns + 3 * AUTH_GRACE_MS // 2 * NS_PER_MS
         while True:
             yield self.pause(600)
             if self.world.now_ns > refused_from_ns:

@@ -10,9 +10,9 @@ from unittest.mock import patch
 
 import hiredis
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, RaftCacheError
 from raftcache.node.node import Node
-from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Put, WriteResult
 from tests.simulation.workloads.feature import Feature, Outcome
 from tests.simulation.world.event_kinds import EventKind
@@ -95,7 +95,7 @@ class SequentialWorkload(Feature):
     def admin(self, call: Callable[[Node], Coroutine[Step, Any, Any]], done: Done, timeout_ms: int = 5_000) -> None:
         """Makes one admin call at a random node. `done` gets the response or the error."""
         world = self.world
-        world.after(timeout_ms * MS, partial(done, DeadlineExpired("no response")), kind=EventKind.CLIENT)
+        world.after(timeout_ms * NS_PER_MS, partial(done, DeadlineExpired("no response")), kind=EventKind.CLIENT)
         if members := [node for node in world.reachable() if node.engine is not None]:
             node = self.random.choice(members)
             world.after(0, lambda: self._resume(node, call(node.server), done, None), node=node)

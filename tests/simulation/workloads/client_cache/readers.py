@@ -6,7 +6,7 @@ A paused client reads too, because a process that resumes may read before its ba
 from collections import defaultdict, deque
 from functools import partial
 
-from raftcache.shard.settings import MS
+from raftcache.clock import NS_PER_MS
 from raftcache.statemachine.operations import Get, GetResult
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from tests.simulation.checkers.history import Event
@@ -63,7 +63,9 @@ class CacheReaders(Feature):
         keys = [*VARIED_KEYS, *self._recent[client.namespace], *(REGISTERS if client.namespace == DEFAULT_NAME else ())]
         for key in self.random.sample(keys, READS_AT_ONCE):
             self._read(client, key)
-        self.world.after(self.random.randint(1, 100) * MS, partial(self._read_some, place), kind=EventKind.CLIENT)
+        self.world.after(
+            self.random.randint(1, 100) * NS_PER_MS, partial(self._read_some, place), kind=EventKind.CLIENT
+        )
 
     def _on_changed(self, namespace: str, key: bytes) -> None:
         if key not in self._recent[namespace] and self.random.random() < 0.3:

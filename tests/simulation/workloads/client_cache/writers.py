@@ -10,11 +10,11 @@ from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RecallPending
 from raftcache.ids import Revision, ShardId
 from raftcache.shard.client_cache.recall_gate import RETRY_EXPECTED_NS
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.results import LeaseResult
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -50,7 +50,7 @@ VARIED_KEYS = [b"{varied%d}%d" % (slot, number) for slot in range(6) for number 
 """Pairs of keys that share a slot."""
 WRITER = -3
 """The client number under which the operations on the registers are recorded in the history."""
-TIMEOUT_NS = 7_000 * MS
+TIMEOUT_NS = 7_000 * NS_PER_MS
 """The timeout of a write. It is more than twice the longest delegation, so that a wait that is too long shows."""
 
 
@@ -84,7 +84,7 @@ class CacheWriters(Feature):
 
     def _is_idle(self) -> bool:
         """Returns whether the writers pause now, which they do for three seconds of four if writes come in bursts."""
-        return self._scenario.is_bursty and self.world.now_ns // (1_000 * MS) % 4 != 1
+        return self._scenario.is_bursty and self.world.now_ns // (1_000 * NS_PER_MS) % 4 != 1
 
     def _value(self) -> bytes:
         self._written += 1
