@@ -180,5 +180,5 @@ async def test_power_cuts_find_a_checkpoint_that_is_unpinned_too_early(tmp_path:
     if why := doctor.CAPABILITIES["power-cut"]():
         pytest.skip(why)
     cuts = [partial(rounds.power_cut, "during a checkpoint", "power-cut-checkpoint")] * 15
-    results = await played(tmp_path, *cuts, bug="old_pin_released_early", volume="loop")
+    results = await played(tmp_path, *cuts, bug="old_checkpoint_released_early", volume="loop")
     assert any("damage_found" in problem for problem in results.problems), results.problems

@@ -356,7 +356,7 @@ class Authorizer:
             # A password that was removed stops working at once, without waiting for a check against the others.
             matched = ""
         else:
-            matched = self._verifier.recall(login.address, _claimed_name(login), login.secret, hashes)
+            matched = self._verifier.cached_result(login.address, _claimed_name(login), login.secret, hashes)
         if matched is None:
             login.unverified = True
         elif matched:

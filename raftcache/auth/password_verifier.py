@@ -66,7 +66,7 @@ class _PasswordAttempt:
     """One password that is being checked for one host and user, with the callbacks of all clients that gave it."""
 
     host: str
-    pair: "_Pair"
+    attempts: "_LoginAttempts"
     password: bytes = field(repr=False)
     digest: bytes
     hashes: tuple[str, ...]
@@ -76,7 +76,7 @@ class _PasswordAttempt:
 
 
 @dataclass(slots=True, eq=False)
-class _Pair:
+class _LoginAttempts:
     """The recent failures and the waiting attempts of one host at signing in as one user."""
 
     failures: int = 0
@@ -87,7 +87,7 @@ class _Pair:
     waiting: dict[tuple[bytes, tuple[str, ...]], _PasswordAttempt] = field(default_factory=dict)
     """The attempts without a result yet, by the password's digest and the stored hashes."""
 
-    def suspicion(self, now_ns: int) -> int:
+    def possible_guesses(self, now_ns: int) -> int:
         """Forgets expired failures, and returns the number of possible guesses: failures plus waiting attempts."""
         if now_ns - self.failed_ns > FORGET_FAILURES_NS:
             self.failures = 0
@@ -104,7 +104,7 @@ class PasswordVerifier:
         self._key = secrets.token_bytes(32)
         self._remembered: dict[str, bytes] = {}
         """For each stored hash that a password has matched, the keyed digest of that password."""
-        self._pairs: dict[bool, dict[tuple[str, str], _Pair]] = {True: {}, False: {}}
+        self._attempts: dict[bool, dict[tuple[str, str], _LoginAttempts]] = {True: {}, False: {}}
         """The pairs of host and user name, least recently used first, by whether the user has a password. Keeping them
         apart stops a guesser from clearing its record by trying made-up names.
         """
@@ -116,19 +116,19 @@ class PasswordVerifier:
         self._hash_ns = 30 * NS_PER_MS
         """How long the last hashing took. Refusing a wrong password without hashing takes this long too."""
 
-    def recall(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
+    def cached_result(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
         """Checks the `password` that a client at `address` gave for `user` against earlier results, without hashing.
 
         Returns the one of the user's stored `hashes` that it has matched before, or "" if this host has tried it and
         failed. Returns None if the caller must use `verify`: the password is new, or the host has guessed too often.
         """
         digest = self._digest(password)
-        pair = self._pairs[bool(hashes)].get((host_of(address), user))
-        if pair is not None:
-            suspicion = pair.suspicion(self._clock.monotonic_ns())
-            if pair.wrong.get(digest) == hashes:
+        attempts = self._attempts[bool(hashes)].get((host_of(address), user))
+        if attempts is not None:
+            possible_guesses = attempts.possible_guesses(self._clock.monotonic_ns())
+            if attempts.wrong.get(digest) == hashes:
                 return ""
-            if suspicion >= FAILURES_WITHOUT_DELAY:
+            if possible_guesses >= FAILURES_WITHOUT_DELAY:
                 return None
         return self._remembered_hash(digest, hashes) or None
 
@@ -142,20 +142,20 @@ class PasswordVerifier:
         Returns False, and never calls `done`, if too many attempts of this host are waiting.
         """
         host, digest = host_of(address), self._digest(password)
-        pair = self._pair(host, user, has_password=bool(hashes))
-        attempt, of_host = pair.waiting.get((digest, hashes)), self._waiting_by_host.get(host, 0)
-        excess = pair.suspicion(self._clock.monotonic_ns()) - FAILURES_WITHOUT_DELAY
+        attempts = self._attempts_of(host, user, has_password=bool(hashes))
+        attempt, of_host = attempts.waiting.get((digest, hashes)), self._waiting_by_host.get(host, 0)
+        excess = attempts.possible_guesses(self._clock.monotonic_ns()) - FAILURES_WITHOUT_DELAY
         is_delayed = excess >= 0 if attempt is None else attempt.was_delayed
         if (is_delayed and of_host >= ATTEMPTS_PER_HOST_MAX) or (
-            attempt is None and len(pair.waiting) >= ATTEMPTS_WAITING_MAX
+            attempt is None and len(attempts.waiting) >= ATTEMPTS_WAITING_MAX
         ):
             return False
         self._waiting_by_host[host] = of_host + 1
         if attempt is not None:
             attempt.callbacks.append(done)
             return True
-        attempt = _PasswordAttempt(host, pair, password, digest, hashes, is_delayed, [done])
-        pair.waiting[digest, hashes] = attempt
+        attempt = _PasswordAttempt(host, attempts, password, digest, hashes, is_delayed, [done])
+        attempts.waiting[digest, hashes] = attempt
         delay_ns = DELAY_NS_MAX >> max(0, 3 - excess) if is_delayed else 0
         self._scheduler.call_later(delay_ns, partial(self._enqueue, attempt))
         return True
@@ -172,13 +172,13 @@ class PasswordVerifier:
         """Returns the one of `hashes` that the password with this digest has matched before, or ""."""
         return next((each for each in hashes if hmac.compare_digest(self._remembered.get(each, b""), digest)), "")
 
-    def _pair(self, host: str, user: str, *, has_password: bool) -> _Pair:
+    def _attempts_of(self, host: str, user: str, *, has_password: bool) -> _LoginAttempts:
         """Returns the record of this host's attempts as `user`. Creating one may evict the least recently used."""
-        pairs = self._pairs[has_password]
-        pair = pairs[host, user] = pairs.pop((host, user), _Pair())
-        if len(pairs) > PAIRS_MAX:
-            del pairs[next(iter(pairs))]
-        return pair
+        by_source = self._attempts[has_password]
+        attempts = by_source[host, user] = by_source.pop((host, user), _LoginAttempts())
+        if len(by_source) > PAIRS_MAX:
+            del by_source[next(iter(by_source))]
+        return attempts
 
     def _enqueue(self, attempt: _PasswordAttempt) -> None:
         """Queues an attempt whose delay has passed for the hashing thread, unless its result is already known."""
@@ -223,16 +223,16 @@ class PasswordVerifier:
 
     def _finish(self, attempt: _PasswordAttempt, matched: str | None) -> None:
         """Counts the attempt if it failed, and passes `matched` to its callbacks (see `verify`)."""
-        pair = attempt.pair
-        del pair.waiting[attempt.digest, attempt.hashes]
+        attempts = attempt.attempts
+        del attempts.waiting[attempt.digest, attempt.hashes]
         self._waiting_by_host[attempt.host] -= len(attempt.callbacks)
         if not self._waiting_by_host[attempt.host]:
             del self._waiting_by_host[attempt.host]
         # A success clears no failures: a guesser would otherwise profit from every sign-in of the real user.
         if matched == "":
-            pair.failures, pair.failed_ns = pair.failures + 1, self._clock.monotonic_ns()
-            pair.wrong[attempt.digest] = attempt.hashes
-            if len(pair.wrong) > WRONG_PASSWORDS_KEPT:
-                del pair.wrong[next(iter(pair.wrong))]
+            attempts.failures, attempts.failed_ns = attempts.failures + 1, self._clock.monotonic_ns()
+            attempts.wrong[attempt.digest] = attempt.hashes
+            if len(attempts.wrong) > WRONG_PASSWORDS_KEPT:
+                del attempts.wrong[next(iter(attempts.wrong))]
         for done in attempt.callbacks:
             done(matched)

@@ -331,7 +331,7 @@ class _Document(_Header):
 # --- Changes of the document ---------------------------------------------------------------------------------------
 
 
-def split_slots(shards: int) -> list[tuple[Slot, Slot]]:
+def divide_slots(shards: int) -> list[tuple[Slot, Slot]]:
     """Divides the 16384 hash slots into `shards` contiguous ranges `[lo, hi)` whose sizes differ by at most one."""
     bounds = [SLOT_COUNT * i // shards for i in range(shards + 1)]
     return [(Slot(lo), Slot(hi)) for lo, hi in pairwise(bounds)]
@@ -366,7 +366,7 @@ def initial_metadata(
         groups = [[ordered[(number + k) % len(ordered)].node for k in range(voters)] for number in range(shards + 1)]
     next_replica = 1
     placed: dict[ShardId, ShardMetadata] = {}
-    for number, ranges in enumerate([(), *[(pair,) for pair in split_slots(shards)]]):
+    for number, ranges in enumerate([(), *[(pair,) for pair in divide_slots(shards)]]):
         members = []
         for member in groups[number]:
             members.append(ReplicaMetadata(ReplicaId(next_replica), member, "voter"))

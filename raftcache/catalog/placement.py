@@ -51,7 +51,7 @@ def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOver
 
 def total_overlap(localities: Sequence[Locality]) -> DomainOverlap:
     """Counts the pairs among a shard's replicas at `localities` that share a host, a zone and a rack."""
-    pairs = [domain_overlap(locality, localities[:place]) for place, locality in enumerate(localities)]
+    pairs = [domain_overlap(locality, localities[:position]) for position, locality in enumerate(localities)]
     return DomainOverlap(*map(sum, zip(*pairs, strict=True)))
 
 
@@ -154,7 +154,8 @@ def place_groups(localities: Mapping[NodeId, Locality], *, groups: int, voters: 
         while len(members) < voters:
             # Among nodes with equally many replicas, prefer the one that follows the leader.
             turns = {
-                node: replicas[node] * len(nodes) + (place - number) % len(nodes) for place, node in enumerate(nodes)
+                node: replicas[node] * len(nodes) + (position - number) % len(nodes)
+                for position, node in enumerate(nodes)
             }
             node = choose_node(localities, turns, beside=members)
             if node is None:

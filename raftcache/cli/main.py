@@ -110,9 +110,9 @@ class RootGroup(click.Group):
         for commands in COMMANDS.values():
             if cmd_name in commands:
                 command = _import_command(commands[cmd_name][0])
-                for place in SUBCOMMANDS.get(cmd_name, ()):
+                for import_path in SUBCOMMANDS.get(cmd_name, ()):
                     assert isinstance(command, click.Group), cmd_name
-                    command.add_command(_import_command(place))
+                    command.add_command(_import_command(import_path))
                 return command
         return None
 
@@ -211,11 +211,11 @@ def _is_in_shell() -> bool:
     return connect.shell_clients is not None
 
 
-def _import_command(place: str) -> click.Command:
+def _import_command(import_path: str) -> click.Command:
     """Imports the command at `module:attribute` of this package."""
-    module, _, attribute = place.partition(":")
+    module, _, attribute = import_path.partition(":")
     command = getattr(import_module(f"raftcache.cli.{module}"), attribute)
-    assert isinstance(command, click.Command), place
+    assert isinstance(command, click.Command), import_path
     return command
 
 

@@ -122,14 +122,14 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
         """
         driver = self._get_driver()
         held = self._new_lease(driver.core, threading.Event())
-        keeper = threading.Thread(
+        renewer = threading.Thread(
             target=lambda: driver.run(held.keep_alive_flow()), name="raftcache-keep-alive", daemon=True
         )
         try:
             with _forbid_reentry(held, threading.get_ident()):
                 driver.run(held.grant_flow())
                 driver.run(held.acquire_flow())
-            keeper.start()
+            renewer.start()
             yield held
             if ensure:
                 held.ensure()
@@ -137,8 +137,8 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
             # A forked child leaves the lease to its parent.
             if driver.process_id == os.getpid():
                 driver.run(held.release_flow())
-                if keeper.is_alive():
-                    keeper.join()
+                if renewer.is_alive():
+                    renewer.join()
 
 
 class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
@@ -199,14 +199,14 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
                 await driver.run(held.grant_flow())
                 await driver.run(held.acquire_flow())
             # A TaskGroup would wrap what the caller's block raises.
-            keeper = driver.loop.create_task(driver.run(held.keep_alive_flow()), name="raftcache-keep-alive")
+            renewer = driver.loop.create_task(driver.run(held.keep_alive_flow()), name="raftcache-keep-alive")
             try:
                 yield held
                 if ensure:
                     held.ensure()
             finally:
-                keeper.cancel()
-                await asyncio.wait([keeper])
+                renewer.cancel()
+                await asyncio.wait([renewer])
         finally:
             await driver.run(held.release_flow())
 

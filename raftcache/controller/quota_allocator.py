@@ -171,25 +171,25 @@ class QuotaAllocator:
             shard
             for shard, report in reports.items()
             if shard in self._sent
-            and report.allotment.stamp[0] == self._term
-            and report.allotment.stamp[1] >= self._sent[shard]
-            and report.allotment.epoch == listed.epoch
+            and report.allocation.stamp[0] == self._term
+            and report.allocation.stamp[1] >= self._sent[shard]
+            and report.allocation.epoch == listed.epoch
         }
         settled = len(confirmed) == len(slots)
         self._idle = settled and not any(
             each.is_limited() and not is_pinned(each.number) for each in listed.by_name.values()
         )
-        division = _QuotaSplit(slots, reports, settled=settled)
+        division = _QuotaDivision(slots, reports, settled=settled)
         by_namespace: list[list[QuotaShare]] = []
         for namespace in listed.by_name.values():
             by_namespace.append(division.shares_of(namespace))
             if len(by_namespace) % max(1, HOLDINGS_PER_STEP // max(1, len(slots))) == 0:
                 yield True
-        for place, shard in enumerate(slots):
-            if place and place % SHARDS_PER_STEP == 0:
+        for position, shard in enumerate(slots):
+            if position and position % SHARDS_PER_STEP == 0:
                 yield True
             if shard in reports and shard not in self._in_flight:
-                old, shares = reports[shard].allotment, tuple([each[place] for each in by_namespace])
+                old, shares = reports[shard].allocation, tuple([each[position] for each in by_namespace])
                 if shard not in confirmed or shares != old.shares:
                     stamp = self._term, old.stamp[1] + 1
                     self._send(shard, listed.allocation(stamp, shares))
@@ -203,7 +203,7 @@ class QuotaAllocator:
         self._submit([request], CallbackSink(lambda _: self._in_flight.discard(shard)))
 
 
-class _QuotaSplit:
+class _QuotaDivision:
     """Computes every shard's share of a namespace's limits from one round of usage reports.
 
     All lists have one item per shard, in the order of `slots`. `settled` says that every shard has confirmed its last

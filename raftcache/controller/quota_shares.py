@@ -63,10 +63,10 @@ def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[i
     free = limit - sum(held)
     shares = [claim.share for claim in claims]
     if free < 0 or any(short):
-        for place in sorted(range(len(claims)), key=lambda place: not short[place]):
-            gain = max(0, min(free, ideal[place] - held[place]))
+        for position in sorted(range(len(claims)), key=lambda position: not short[position]):
+            gain = max(0, min(free, ideal[position] - held[position]))
             free -= gain
-            shares[place] = min(ideal[place], held[place] + gain if free >= 0 else shares[place])
+            shares[position] = min(ideal[position], held[position] + gain if free >= 0 else shares[position])
     return shares
 
 
@@ -90,7 +90,7 @@ def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[
     rest = limit - sum(needs)
     by_use = apportion(rest // 2, used) if any(used) else used
     by_slots = apportion(rest - sum(by_use), slots)
-    return [needs[place] + by_use[place] + by_slots[place] for place in range(len(claims))]
+    return [needs[position] + by_use[position] + by_slots[position] for position in range(len(claims))]
 
 
 def apportion(total: int, weights: list[int]) -> list[int]:
@@ -118,10 +118,10 @@ def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)
     lacks = [claim.used + claim.wanted - claim.share for claim in claims]
-    for place in sorted(range(len(claims)), key=lambda place: lacks[place]):
-        if claims[place].wanted <= free:
-            needs[place] += claims[place].wanted
-            free -= claims[place].wanted
+    for position in sorted(range(len(claims)), key=lambda position: lacks[position]):
+        if claims[position].wanted <= free:
+            needs[position] += claims[position].wanted
+            free -= claims[position].wanted
     return needs
 
 
@@ -130,7 +130,7 @@ def _max_min_shares(limit: int, needs: list[int], slots: list[int]) -> list[int]
     rest by their slots.
     """
     shares, slots_left = [0] * len(needs), sum(slots)
-    for place in sorted(range(len(needs)), key=lambda place: needs[place] / slots[place]):
-        shares[place] = min(needs[place], -(-limit * slots[place] // slots_left))
-        limit, slots_left = limit - shares[place], slots_left - slots[place]
+    for position in sorted(range(len(needs)), key=lambda position: needs[position] / slots[position]):
+        shares[position] = min(needs[position], -(-limit * slots[position] // slots_left))
+        limit, slots_left = limit - shares[position], slots_left - slots[position]
     return shares

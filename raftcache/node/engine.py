@@ -78,7 +78,7 @@ from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
 from raftcache.shard.rpc import messages as rpcs
-from raftcache.shard.split.copy import SplitContext
+from raftcache.shard.split.split_copy import SplitContext
 from raftcache.shard.split.split_point import PERIOD_TICKS, SLOT_SAMPLES, SPLIT_POINTS, SplitPointFinder
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.backups import BackupCopies
@@ -251,7 +251,7 @@ class Engine:
         serve(rpcs.LOG_SPANS, self.log_refill.on_spans_request)
         serve(rpcs.LOG_ENTRIES, self.log_refill.on_entries_request)
         serve(rpcs.OFFER_LOG, self.log_refill.on_offer)
-        serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
+        serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_make)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
         serve_deferred(rpcs.ADOPT_NAMESPACES, self.namespace_sync.on_request)
@@ -468,7 +468,7 @@ class Engine:
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
         self.flusher.on_applied(replica, unstored_bytes)
         self.router.lock_waits.on_applied(replica)
-        if replica.is_open is not was_open or replica.shard in self.splitter.copies:
+        if replica.is_open is not was_open or replica.shard in self.splitter.split_copies:
             self.splitter.on_applied(replica)
         if replica.shard == CATALOG_SHARD:
             self.replicated_metadata.on_applied(replica)

@@ -92,7 +92,7 @@ class LeaderReader:
         if isinstance(result, Failure):
             raise error_from_reason(result.reason, result.message, definite=True)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        if self._has_moved() or machine.hid_early:
+        if self._has_moved() or machine.read_hid_expired_key:
             self.is_snapshot = False
         return result.entry
 

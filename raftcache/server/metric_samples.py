@@ -73,9 +73,9 @@ def _sample_replica(replica: Replica) -> ShardSample:
     if replica.replica_id in raft.configuration.learners:
         role = "learner"
     try:
-        pinned_bytes = replica.state.pinned_bytes()
+        retained_bytes = replica.state.retained_bytes()
     except StateLost:
-        pinned_bytes = 0  # The replica meets the same error at its next tick, and is rebuilt.
+        retained_bytes = 0  # The replica meets the same error at its next tick, and is rebuilt.
     return ShardSample(
         shard=replica.shard,
         role="stopped" if replica.stopped else role,
@@ -83,7 +83,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
         log_incomplete=raft.log_incomplete,
         verifying=replica.is_verifying and not replica.stopped,
         state_lost=replica.has_lost_state,
-        pinned_bytes=pinned_bytes,
+        retained_bytes=retained_bytes,
         term=raft.term,
         commit_index=raft.commit,
         applied_index=raft.applied,

@@ -50,8 +50,8 @@ class NodeTelemetry:
     def request_failed(self, error: Exception) -> None:
         """Logs an exception that a request handler raised, which is a bug, with its file and line."""
         found = traceback.extract_tb(error.__traceback__)
-        place = f" at {found[-1].filename}:{found[-1].lineno}" if found else ""
-        self.observer.event("request_failed", reason=f"{type(error).__name__}: {error}{place}")
+        location = f" at {found[-1].filename}:{found[-1].lineno}" if found else ""
+        self.observer.event("request_failed", reason=f"{type(error).__name__}: {error}{location}")
 
 
 def open_telemetry(config: Config, clock: Clock, node: NodeId, name: str) -> NodeTelemetry:

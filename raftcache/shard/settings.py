@@ -27,12 +27,12 @@ class EngineSettings:
     watch_cursors_max: int = 200_000
     """The maximum number of watch cursors on a node. A watcher of one key has one cursor, and any other has one for
     each shard, so this allows 10,000 prefixes over 16 shards."""
-    pinned_bytes_min: int = 32 << 20
+    retained_bytes_min: int = 32 << 20
     """A replica takes a checkpoint when its previous one keeps an eighth of the state's size from being reused, but
     not for less than this many bytes.
     """
     split_batch_bytes: int = 128 << 10
-    """The cost (see `CopyTracker`) of the records that a split copies in one batch: some 120 small ones. Requests
+    """The cost (see `SplitCopyTracker`) of the records that a split copies in one batch: some 120 small ones. Requests
     of all shards wait behind a batch, so a larger one raises their p99.
     """
     push_commits: bool = False

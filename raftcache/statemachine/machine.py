@@ -455,9 +455,9 @@ class StateMachine:
     # --- Read ---
 
     @property
-    def hid_early(self) -> bool:
+    def read_hid_expired_key(self) -> bool:
         """Whether the last `read` hid a key that has expired by its `now_ms`, but not yet by `clock_ms`."""
-        return self._keys.hid_early
+        return self._keys.read_hid_expired_key
 
     def read(self, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH) -> Result:
         """Executes a read on the applied state, and returns its result or a `Failure`.
@@ -470,7 +470,7 @@ class StateMachine:
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         assert not self._halted, f"read after an entry past {self.applied_index} was half applied"
-        self._keys.ahead_ms, self._keys.hid_early = max(0, now_ms - self._keys.clock_ms), False
+        self._keys.ahead_ms, self._keys.read_hid_expired_key = max(0, now_ms - self._keys.clock_ms), False
         return self._executor.read(operation, slot, namespaces_epoch)
 
     def first_keys(self, namespace: int, most: int) -> list[bytes]:

@@ -5,7 +5,7 @@ open the two new shards. Nothing here changes the replicated state.
 from dataclasses import dataclass
 
 from raftcache.ids import ShardId, Slot
-from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
+from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import TABLE_DATA, slot_of_record, table_end, verify_record
 from raftcache.statemachine.operations.internal.split import OpenShard
@@ -13,7 +13,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 
 @dataclass(slots=True)
-class CopiedRecords:
+class SplitRecords:
     """Stored records that are to be copied to one child, in the form of `ImportRecords`."""
 
     record_keys: list[bytes]
@@ -21,12 +21,12 @@ class CopiedRecords:
     """The record of each key. An empty one means that the key was deleted."""
 
 
-class CopyBatch:
+class SplitCopyBatch:
     """One step of a split's copy: some records of the shard, divided between its two children by their slots."""
 
-    def __init__(self, table: KeyTable, tracker: CopyTracker, at: Slot, bytes_max: int = 1 << 40) -> None:
+    def __init__(self, table: KeyTable, tracker: SplitCopyTracker, at: Slot, bytes_max: int = 1 << 40) -> None:
         """`at` is the first slot of the second child. `bytes_max` caps the argument of that name in both methods."""
-        self.parts = (CopiedRecords([], []), CopiedRecords([], []))
+        self.parts = (SplitRecords([], []), SplitRecords([], []))
         """The records for the first and for the second child."""
         self._table = table
         self._tracker = tracker
@@ -34,7 +34,7 @@ class CopyBatch:
         self._bytes_max = bytes_max
 
     def add_changed(self, bytes_max: int) -> int:
-        """Adds records that have changed since they were copied, up to a cost of about `bytes_max` (see `CopyTracker`).
+        """Adds records that have changed since they were copied, up to a cost of about `bytes_max` (see `SplitCopyTracker`).
         Returns their cost.
 
         Raises: `Corruption`, `UnsupportedVersion`.
@@ -48,7 +48,7 @@ class CopyBatch:
         return before - self._tracker.changed_bytes
 
     def add_next(self, bytes_max: int) -> tuple[int, int]:
-        """Adds the next records in key order, up to a cost of about `bytes_max` (see `CopyTracker`), and moves the
+        """Adds the next records in key order, up to a cost of about `bytes_max` (see `SplitCopyTracker`), and moves the
         tracker's cursor past them. Returns their number and their size in bytes.
 
         Raises: `Corruption`, `UnsupportedVersion`.
@@ -83,8 +83,8 @@ def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]
     ((lo, hi),) = [(Slot(lo), Slot(hi)) for lo, hi in ownership.ranges]
     clock_ms = max(now_ms, parent.clock_ms)
     return {
-        ShardId(ownership.split + place): OpenShard(
+        ShardId(ownership.split + position): OpenShard(
             parent.shard, (lo, hi), slots, parent.revision, clock_ms, namespaces.allocation, totals
         )
-        for place, slots in enumerate([(lo, ownership.split_at), (ownership.split_at, hi)])
+        for position, slots in enumerate([(lo, ownership.split_at), (ownership.split_at, hi)])
     }

@@ -60,11 +60,11 @@ class WriteBack:
         return self._records.removed
 
     @property
-    def removed_together(self) -> int:
+    def tombstone_run_max(self) -> int:
         """The most keys deleted from one block of fingerprints since the memtable was last frozen. It tells an emptied
         range, whose tombstones slow scans down, from scattered deletions.
         """
-        return self._keys.fingerprints.removed_together
+        return self._keys.fingerprints.tombstone_run_max
 
     @property
     def storing(self) -> bool:

@@ -273,7 +273,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_LOG_INCOMPLETE, lambda node: sum(sample.log_incomplete for sample in node.shards)),
     (names.NODE_VERIFYING, lambda node: sum(sample.verifying for sample in node.shards)),
     (names.NODE_STATE_LOST, lambda node: sum(sample.state_lost for sample in node.shards)),
-    (names.NODE_PINNED_BYTES, lambda node: sum(sample.pinned_bytes for sample in node.shards)),
+    (names.NODE_RETAINED_BYTES, lambda node: sum(sample.retained_bytes for sample in node.shards)),
     (names.NODE_FULL, lambda node: sum(sample.full for sample in node.shards)),
     (names.NODE_DISK_FREE, lambda node: node.disk_free_bytes),
     (names.NODE_MEMORY_LIMIT, lambda node: node.memory_limit_bytes),

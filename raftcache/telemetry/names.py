@@ -388,8 +388,8 @@ NODE_VERIFYING = _gauge(
 NODE_STATE_LOST = _gauge(
     "raftcache_node_replicas_state_lost", "Replicas on this node that have lost their state and wait for a snapshot."
 )
-NODE_PINNED_BYTES = _gauge(
-    "raftcache_node_pinned_bytes", "Bytes of old pages that the replicas cannot reuse until their next checkpoints."
+NODE_RETAINED_BYTES = _gauge(
+    "raftcache_node_retained_bytes", "Bytes of old pages that the replicas cannot reuse until their next checkpoints."
 )
 NODE_FULL = _gauge(
     "raftcache_node_replicas_full", "Replicas whose state nears storage.shard_bytes_max; their leaders refuse writes."

@@ -34,7 +34,7 @@ class ShardSample:
     """Whether the replica's checkpoint is being checked for damage, so that it cannot use its state yet."""
     state_lost: bool = False
     """Whether the replica's state is damaged, missing or wrong, so that it waits for a snapshot."""
-    pinned_bytes: int = 0
+    retained_bytes: int = 0
     """The bytes of old pages that the replica's database cannot reuse until its next checkpoint."""
 
 

@@ -416,10 +416,10 @@ class OutboundLink:
             return
         if frame_type is FrameType.REFUSE:
             refusal = decode_refusal(payload)
-            copy = self._local.check_stale_copy(refusal.last_seen, self.node)
-            if copy is None and refusal.reason is HelloRefusalReason.DUPLICATE_NODE:
+            stale_copy_error = self._local.check_stale_copy(refusal.last_seen, self.node)
+            if stale_copy_error is None and refusal.reason is HelloRefusalReason.DUPLICATE_NODE:
                 self._on_duplicate_node(refusal.explanation)
-            handshake.set_exception(copy or refusal.as_error())
+            handshake.set_exception(stale_copy_error or refusal.as_error())
             return
         if frame_type is not FrameType.HELLO_REPLY:
             raise ProtocolError(f"{self._peer} replied to the handshake with a {frame_type.name} frame")

@@ -35,7 +35,7 @@ class Bench:
             self.hashes[user] = () if user.startswith("no") else (cheap_hash(password_of(user)),)
         self.port += 1
         arguments = (f"{host}:{self.port}", user, password or password_of(user), self.hashes[user])
-        if (known := self.verifier.recall(*arguments)) is not None:
+        if (known := self.verifier.cached_result(*arguments)) is not None:
             return "yes" if known else "no"
         return "waits" if self.verifier.verify(*arguments, partial(self._on_result, user)) else "refused"
 

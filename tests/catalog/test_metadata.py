@@ -17,8 +17,8 @@ from raftcache.catalog.metadata import (
     VOTERS_MAX,
     ClusterMetadata,
     NodeMetadata,
+    divide_slots,
     initial_metadata,
-    split_slots,
     with_node,
     without_node,
 )
@@ -75,8 +75,8 @@ def test_initial_metadata_spreads_three_voters_of_each_shard_over_the_nodes() ->
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 64, 1000])
 def test_slots_are_shared_out_completely_and_evenly(shards: int) -> None:
-    """`split_slots` covers all 16384 slots once, with ranges that differ in size by at most one."""
-    ranges = split_slots(shards)
+    """`divide_slots` covers all 16384 slots once, with ranges that differ in size by at most one."""
+    ranges = divide_slots(shards)
     assert SLOT_COUNT == sum(hi - lo for lo, hi in ranges)
     assert {0} == {lo for lo, _ in ranges[:1]}
     assert all(a[1] == b[0] for a, b in itertools.pairwise(ranges))

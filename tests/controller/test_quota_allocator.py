@@ -44,7 +44,7 @@ def test_a_split_during_the_first_round_gives_out_no_more_than_the_limit(all_rep
             for shard in slots
             if all_reported
         }
-        division = quota_allocator._QuotaSplit(slots, reports, settled=False)
+        division = quota_allocator._QuotaDivision(slots, reports, settled=False)
         return [each.keys_max for each in division.shares_of(Namespace(keys_max=limit))]
 
     for limit in range(1, 50):

@@ -61,7 +61,7 @@ RETIRED_WORDS: Mapping[str, str] = {
     "room": "free space",
     "scales": "load score",
     "set_aside": "quarantine",
-    "shortcut": "native operation",
+    "shortcut": "fast path",
     "sleep": "quiesce",
     "standing": "peer health",
     "succession": "node replacement",

@@ -70,7 +70,7 @@ from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.cache.eviction import Evictor
 from raftcache.shard.client_cache import cached_slots, recall_gate
 from raftcache.shard.client_cache import leader as cache_leader
-from raftcache.shard.client_cache.copy_table import CopyTable
+from raftcache.shard.client_cache.cached_keys import CachedKeyTable
 from raftcache.shard.client_cache.delegations import CachingClient, CopyNotice, Delegation
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.client_cache.leader import CacheLeader
@@ -90,7 +90,7 @@ from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.routing import router
 from raftcache.shard.routing.router import Router
-from raftcache.shard.split.copy import ShardCopy
+from raftcache.shard.split.split_copy import SplitCopy
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
@@ -102,7 +102,7 @@ from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.indexes.checksums import RecordChecksums
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import layout, splices
 from raftcache.statemachine.model.collection_records import PAGES
@@ -316,23 +316,23 @@ def manifest_not_synced(patch: Patches) -> None:
     original = patch.set(SimulatedFile, "fdatasync", fdatasync)
 
 
-@_bug("the old checkpoint is unpinned as soon as the next is begun", "the manifest still names it", "checkpoints")
-def old_pin_released_early(patch: Patches) -> None:
+@_bug("the old checkpoint is released as soon as the next is begun", "the manifest still names it", "checkpoints")
+def old_checkpoint_released_early(patch: Patches) -> None:
     def commit(self: StateStore, generation: int) -> object:
         begun = original(self, generation)
-        if self._pin is not None:
-            self._pin.release()
+        if self._retained is not None:
+            self._retained.release()
         return begun
 
     original = patch.set(StateStore, "_commit", commit)
 
 
-@_bug("a database is opened without pinning its checkpoint", "LMDB's readers end with their process", "checkpoints")
-def opened_without_a_pin(patch: Patches) -> None:
+@_bug("a database is opened without retaining its checkpoint", "LMDB's readers end with their process", "checkpoints")
+def opened_without_retaining(patch: Patches) -> None:
     def open_database(self: StateStore, manifest: CheckpointManifest) -> Records:
         records = original(self, manifest)
-        assert self._pin is not None, "the product has pinned it"
-        self._pin.release()
+        assert self._retained is not None, "the product has retained it"
+        self._retained.release()
         return records
 
     original = patch.set(StateStore, "_open_database", open_database)
@@ -348,7 +348,7 @@ def root_read_after_the_sync(patch: Patches) -> None:
 
     def publish(self: ManifestWriter, manifest: CheckpointManifest, *, sync_database: bool) -> None:
         if sync_database and owners[self].is_open:
-            latest = owners[self]._live.pin()
+            latest = owners[self]._live.retain_commit()
             checkpoint = msgspec.structs.replace(manifest.checkpoint, root=latest.root)
             manifest = msgspec.structs.replace(manifest, checkpoint=checkpoint)
             latest.release()
@@ -396,11 +396,11 @@ def refusal_not_stored(patch: Patches) -> None:
     patch.set(StateStore, "refuse", refuse)
 
 
-@_bug("a snapshot keeps its checkpoint pinned after the copy", "a stalled follower fills the disk", "checkpoints")
-def snapshot_keeps_its_pin(patch: Patches) -> None:
+@_bug("a snapshot keeps its checkpoint retained after the copy", "a stalled follower fills the disk", "checkpoints")
+def snapshot_never_releases(patch: Patches) -> None:
     def begin_snapshot(self: StateStore, on_done: Callable[[Any], None], *, uses_reserve: bool = False) -> None:
-        assert self._pin is not None, "only an open state is copied"
-        self._pin.retain()
+        assert self._retained is not None, "only an open state is copied"
+        self._retained.retain()
         original(self, on_done, uses_reserve=uses_reserve)
 
     original = patch.set(StateStore, "begin_snapshot", begin_snapshot)
@@ -871,7 +871,7 @@ def time_by_wall_clock(patch: Patches) -> None:
 
 @_bug("a leader hides keys by its own estimate of the time", "the next leader brings them back", "ttl")
 def expired_by_estimate(patch: Patches) -> None:
-    patch.set(StateMachine, "hid_early", False)
+    patch.set(StateMachine, "read_hid_expired_key", False)
 
 
 @_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated", "ttl")
@@ -1279,22 +1279,22 @@ def close_anywhere(patch: Patches) -> None:
     def execute(self: CloseShard, ownership: SlotOwnership, table: KeyTable, index: Index, position: int) -> Any:
         return close(self, ownership, table, Index(self.after + 1), 0)
 
-    def take_last_step(self: ShardCopy) -> None:
+    def take_last_step(self: SplitCopy) -> None:
         self._compared = self._compared and self._machine.applied_index
         last_step(self)
 
     patch.set(SplitGate, "blocks", lambda self, request: False)
     close = patch.set(CloseShard, "execute", execute)
-    last_step = patch.set(ShardCopy, "_take_last_step", take_last_step)
+    last_step = patch.set(SplitCopy, "_take_last_step", take_last_step)
 
 
 @_bug("a delete is not copied to the child, and no checksum is compared", "a deleted key returns", "many splits")
 def lost_change_not_compared(patch: Patches) -> None:
-    def on_changed(self: CopyTracker, record_key: bytes, size: int, is_new: bool) -> None:
+    def on_changed(self: SplitCopyTracker, record_key: bytes, size: int, is_new: bool) -> None:
         if size:
             original(self, record_key, size, is_new)
 
-    original = patch.set(CopyTracker, "on_changed", on_changed)
+    original = patch.set(SplitCopyTracker, "on_changed", on_changed)
     _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))
 
 
@@ -1310,7 +1310,7 @@ def import_keeps_revision(patch: Patches) -> None:
 
 @_bug("the children are opened when the closing is proposed, not applied", "two shards serve a slot", "splits")
 def open_before_close(patch: Patches) -> None:
-    def take_last_step(self: ShardCopy) -> None:
+    def take_last_step(self: SplitCopy) -> None:
         original(self)
         if self._is_closing:
             machine, ownership = self._machine, self._machine.ownership
@@ -1319,7 +1319,7 @@ def open_before_close(patch: Patches) -> None:
             for child, command in commands.items():
                 self._context.send(child, command, lambda outcome: None)
 
-    original = patch.set(ShardCopy, "_take_last_step", take_last_step)
+    original = patch.set(SplitCopy, "_take_last_step", take_last_step)
 
 
 @_bug("a repeated `OpenShard` sets the child's revision again", "a command that is not idempotent", "splits")
@@ -1621,12 +1621,12 @@ def lapsed_copies_revived(patch: Patches) -> None:
 
 @_bug("a write does not wait for the acknowledgement of its recall", "Redis' CLIENT TRACKING", "caches mixed")
 def recall_not_awaited(patch: Patches) -> None:
-    def recall(self: CopyTable, namespace: int, keys: list[bytes], now_ns: int) -> None:
+    def recall(self: CachedKeyTable, namespace: int, keys: list[bytes], now_ns: int) -> None:
         original(self, namespace, keys, now_ns)
         for delegation in self.delegations.values():
             self.acknowledge(delegation, delegation.recalls_sent, now_ns)
 
-    original = patch.set(CopyTable, "recall", recall)
+    original = patch.set(CachedKeyTable, "recall", recall)
 
 
 @_bug("a copy arrives after the messages that were sent next", "Redis' tracking on a second connection", "caches mixed")
@@ -1784,7 +1784,7 @@ def leased_key_copied(patch: Patches) -> None:
 
 @_bug("a key is cached as absent before its expiry is in the log", "the next leader may bring it back", "caches expiry")
 def unlogged_expiry_copied(patch: Patches) -> None:
-    _alter_reads_for_copies(patch, lambda machine, result: setattr(machine.table, "hid_early", False))
+    _alter_reads_for_copies(patch, lambda machine, result: setattr(machine.table, "read_hid_expired_key", False))
 
 
 @_bug("the margin of a TTL covers only the time after the read", "replicas count from the last entry", "late copies")
@@ -1825,12 +1825,12 @@ def outage_jump_without_grace(patch: Patches) -> None:
     "caches transfers",
 )
 def cache_totals_leak(patch: Patches) -> None:
-    def close(self: CopyTable, now_ns: int) -> None:
+    def close(self: CachedKeyTable, now_ns: int) -> None:
         copies = self._totals.copies
         original(self, now_ns)
         self._totals.copies = copies
 
-    original = patch.set(CopyTable, "close", close)
+    original = patch.set(CachedKeyTable, "close", close)
 
 
 # --- Lost writes ------------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from raftcache.statemachine.model.results import LeaseResult
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Namespace, QuotaShare
 from raftcache.statemachine.tables.session_record import SESSION_RECORD, SessionRecord
 
-PINNED = [line.split(" ", 1) for line in Path(__file__).with_name("pinned_bytes.txt").read_text().splitlines()]
+GOLDEN = [line.split(" ", 1) for line in Path(__file__).with_name("golden_bytes.txt").read_text().splitlines()]
 """Values of every operation and result, as their bytes in hex and their `repr`."""
 RESULT_NAMES = {kind.__name__ for kind in get_args(op.Result)}
 
@@ -30,8 +30,8 @@ def class_name(text: str) -> str:
     return text.partition("(")[0]
 
 
-@pytest.mark.parametrize(("hexed", "text"), PINNED, ids=[class_name(text) for _, text in PINNED])
-def test_the_bytes_of_each_class_are_pinned(hexed: str, text: str) -> None:
+@pytest.mark.parametrize(("hexed", "text"), GOLDEN, ids=[class_name(text) for _, text in GOLDEN])
+def test_the_bytes_of_each_class_are_unchanged(hexed: str, text: str) -> None:
     """Neither a moved field nor another msgspec release changes what logs hold and replicas hash without notice."""
     is_result = class_name(text) in RESULT_NAMES
     decode, encode = (decode_result, encode_result) if is_result else (decode_operation, encode_operation)
@@ -42,12 +42,12 @@ def test_the_bytes_of_each_class_are_pinned(hexed: str, text: str) -> None:
             decode(damaged)
 
 
-def test_every_class_is_pinned() -> None:
-    """A new operation or result needs a line in `pinned_bytes.txt`."""
-    assert RESULT_NAMES | {kind.__name__ for kind in op.TAG_BY_OPERATION} == {class_name(text) for _, text in PINNED}
+def test_every_class_has_golden_bytes() -> None:
+    """A new operation or result needs a line in `golden_bytes.txt`."""
+    assert RESULT_NAMES | {kind.__name__ for kind in op.TAG_BY_OPERATION} == {class_name(text) for _, text in GOLDEN}
 
 
-def test_the_bytes_of_a_session_record_are_pinned() -> None:
+def test_the_bytes_of_a_session_record_are_unchanged() -> None:
     """A session record keeps its replies in log order, and its bytes are the same with every msgspec release."""
     record = SessionRecord(1, 2, 300, 4, {6: 70_000, 5: b"r"})
     assert "03950102cd012c048206ce0001117005c40172" == SESSION_RECORD.encode(record).hex()
@@ -56,7 +56,7 @@ def test_the_bytes_of_a_session_record_are_pinned() -> None:
 def test_every_namespace_has_32_bits() -> None:
     """No operation lets a namespace into the log that the keys of records cannot hold."""
     operations = [
-        decode_operation(bytes.fromhex(data)) for data, text in PINNED if class_name(text) not in RESULT_NAMES
+        decode_operation(bytes.fromhex(data)) for data, text in GOLDEN if class_name(text) not in RESULT_NAMES
     ]
     for operation in operations:
         if "namespace" in [field.name for field in fields(operation)]:

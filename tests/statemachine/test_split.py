@@ -43,7 +43,7 @@ from raftcache.statemachine.operations import (
     SetNamespaces,
     TtlKind,
 )
-from raftcache.statemachine.operations.internal.split import copy_checksum
+from raftcache.statemachine.operations.internal.split import split_copy_checksum
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.split import open_commands
 from raftcache.statemachine.tables.leases import locked_for_ms
@@ -182,10 +182,10 @@ def test_pages_go_with_their_collection() -> None:
 def test_shares_of_the_children_never_exceed_the_parents(low: int, high: int, keys_max: int, at: int) -> None:
     """Rounding loses at most one unit, and each child may keep what it holds unless the parent was over its share."""
     parent, share = LeasingShard(), limited(bytes_max=keys_max * 100, keys_max=keys_max)
-    parent.allot(limited())
+    parent.allocate(limited())
     keys = [LOW + b"%d" % number for number in range(low)] + [HIGH + b"%d" % number for number in range(high)]
     parent.run(*[Put(key, b"v", namespace=OURS) for key in keys])
-    parent.allot(share)
+    parent.allocate(share)
     children = new_child(0).machine, new_child(1).machine
     split_machine(parent.machine, children, at)
     for limit, usage in (("keys_max", "keys"), ("bytes_max", "record_bytes")):
@@ -198,7 +198,7 @@ def test_shares_of_the_children_never_exceed_the_parents(low: int, high: int, ke
 def test_unused_quota_is_divided_by_slots_and_enforced() -> None:
     """A child refuses the first key beyond what it held and its part of the unused share."""
     parent = LeasingShard()
-    parent.allot(limited(keys_max=10, default_ttl_ms=70))
+    parent.allocate(limited(keys_max=10, default_ttl_ms=70))
     parent.run(*[Put(HIGH + b"%d" % number, b"v", namespace=OURS) for number in range(2)])
     lower, upper = split(parent, at=SLOT_COUNT * 3 // 8)
     assert [3, 7] == [child.machine.namespaces.shares[OURS].keys_max for child in (lower, upper)]
@@ -213,7 +213,7 @@ def test_pinned_namespace_moves_whole_with_its_whole_quota(slot: int) -> None:
     """All keys of a pinned namespace go to the child of its slot, whatever their names."""
     parent = LeasingShard()
     number = next(PINNED | serial for serial in range(OURS, 1 << 20) if pinned_slot(PINNED | serial) == slot)
-    parent.allot(limited(keys_max=3, number=number))
+    parent.allocate(limited(keys_max=3, number=number))
     parent.run(Put(LOW, b"v", namespace=number), Put(HIGH, b"v", namespace=number))
     owner = split(parent)[slot >= MIDDLE]
     assert (2, 3) == (owner.machine.keys_in(number), owner.machine.namespaces.shares[number].keys_max)
@@ -222,7 +222,7 @@ def test_pinned_namespace_moves_whole_with_its_whole_quota(slot: int) -> None:
 def test_counters_are_neither_lost_nor_doubled() -> None:
     """The children's evictions, expirations and changes add up to the parent's. Both continue its count of creations."""
     parent = LeasingShard()
-    parent.allot(limited(keys_max=1, eviction=Eviction.LRU))
+    parent.allocate(limited(keys_max=1, eviction=Eviction.LRU))
     parent.run(Put(LOW, b"v", ttl_ms=5, namespace=OURS))
     parent.pass_time(5)
     parent.sweep()
@@ -238,7 +238,7 @@ def test_counters_are_neither_lost_nor_doubled() -> None:
 def test_a_held_lock_is_known_after_a_split_and_a_restart() -> None:
     """Otherwise its namespace could be converted."""
     parent = LeasingShard()
-    parent.allot(limited())
+    parent.allocate(limited())
     parent.one(Lock(HIGH, 60_000, namespace=OURS))
     tables = [child.machine.table for child in split(parent)]
     for table in tables:
@@ -251,7 +251,7 @@ def test_a_held_lock_is_known_after_a_split_and_a_restart() -> None:
 def test_the_token_floor_holds_after_a_split_and_a_restart() -> None:
     """Locks of the default namespace, which never moves, skip no revisions."""
     parent = LeasingShard()
-    parent.allot(limited())
+    parent.allocate(limited())
     parent.machine.namespaces.adopt(replace(parent.machine.namespaces.allocation, token_floor=1_000))
     _, child = split(parent)
     child.machine.namespaces.store(records := MemoryRecords())
@@ -262,9 +262,9 @@ def test_the_token_floor_holds_after_a_split_and_a_restart() -> None:
 def test_keys_of_a_dropped_namespace_stay_hidden() -> None:
     """Keys that the parent had not purged yet do not come back in a child."""
     parent = LeasingShard()
-    parent.allot(limited())
+    parent.allocate(limited())
     parent.one(Put(LOW, b"v", namespace=OURS))
-    parent.allot()
+    parent.allocate()
     lower, _ = split(parent)
     assert "NAMESPACE_CHANGED" == reason_of(lower.ask(Get(LOW, OURS)))
 
@@ -336,9 +336,15 @@ def test_copy_deletes_records_and_compares_the_checksum() -> None:
     child, copy = new_child(), copy_commands(with_two_keys().machine, MIDDLE)[0]
     child.ask(copy)
     state_hash = child.machine.state_hash
-    checksums = [copy_checksum(1, state_hash), copy_checksum(2, state_hash), copy_checksum(1, state_hash ^ 1)]
+    checksums = [
+        split_copy_checksum(1, state_hash),
+        split_copy_checksum(2, state_hash),
+        split_copy_checksum(1, state_hash ^ 1),
+    ]
     assert [True, False, False] == [child.ask(replace(copy, checksum=each)).succeeded for each in checksums]
-    assert child.ask(ImportRecords(TERM, 2, copy.revision, copy.record_keys, [b""], copy_checksum(0, 0))).succeeded
+    assert child.ask(
+        ImportRecords(TERM, 2, copy.revision, copy.record_keys, [b""], split_copy_checksum(0, 0))
+    ).succeeded
     child.assert_verified()
 
 
@@ -355,7 +361,7 @@ def test_late_commands_do_not_change_an_open_child() -> None:
     parent = with_two_keys()
     lower, _ = split(parent)
     lower.one(Put(LOW, b"new"))
-    lower.allot(limited(keys_max=5))
+    lower.allocate(limited(keys_max=5))
     before = state_of(lower)
     assert lower.ask(open_commands(parent.machine, 9_000)[FIRST_CHILD]).succeeded
     assert "PRECONDITION_FAILED" == lower.refused(replace(copy_commands(parent.machine, MIDDLE)[0], number=2)).reason

@@ -182,7 +182,7 @@ def test_keys_of_a_lease_are_listed_without_reading_their_values() -> None:
     before_bytes = shard.machine.table.work_bytes
     listed = shard.machine.read(GetLease(granted.lease), slot_of(KEYS[0]), now_ms=109)
     assert isinstance(listed, LeaseResult)
-    assert (KEYS[10:], True) == (list(listed.keys), shard.machine.hid_early)
+    assert (KEYS[10:], True) == (list(listed.keys), shard.machine.read_hid_expired_key)
     assert shard.machine.table.work_bytes - before_bytes < len(VALUE)
 
 

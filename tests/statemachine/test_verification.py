@@ -199,7 +199,7 @@ def test_outdated_metadata_is_found(key: bytes) -> None:
     """A state with an earlier version of a metadata record fails, and so becomes neither a snapshot nor a backup."""
     shard, versions = Shard(), []
     for number in (1, 2):
-        shard.allot()
+        shard.allocate()
         shard.one(SetCachedSlots(bytes([number]) * SLOT_BITMAP_BYTES, 1000))
         shard.machine.apply_configuration(Index(shard.machine.applied_index + 1), TERM, b"%d" % number)
         versions.append(shard.records.get(key) or b"")

@@ -84,9 +84,9 @@ ALL_POINTS: Mapping[str, Point] = {
     "after-snapshot-switch": Point("raftcache.storage.state.store", "StateStore", "replace_by", after=True),
     "after-log-restart": Point("raftcache.storage.wal.replica_log", "ReplicaLog", "restart_after", after=True),
     # The steps of a split, at the leader of the shard.
-    "after-split-copy-started": Point("raftcache.shard.split.copy", "ShardCopy", "start", after=True),
-    "before-split-batch-confirmed": Point("raftcache.shard.split.copy", "ShardCopy", "_on_imported", after=False),
-    **_around("split-last-step", "raftcache.shard.split.copy", "ShardCopy", "_take_last_step"),
+    "after-split-copy-started": Point("raftcache.shard.split.split_copy", "SplitCopy", "start", after=True),
+    "before-split-batch-confirmed": Point("raftcache.shard.split.split_copy", "SplitCopy", "_on_imported", after=False),
+    **_around("split-last-step", "raftcache.shard.split.split_copy", "SplitCopy", "_take_last_step"),
     **_around("split-open", "raftcache.shard.split.splitter", "Splitter", "_open_children"),
     "before-split-opened": Point("raftcache.shard.split.splitter", "Splitter", "_on_opened", after=False),
     "after-split-record": Point("raftcache.shard.split.splitter", "Splitter", "_record", after=True),

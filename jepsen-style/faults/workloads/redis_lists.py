@@ -1,6 +1,6 @@
 """Lists in Redis strings, through redis-py. The client never retries; the Redis gateway does, and must count each append once.
 
-An append takes one of the Redis gateway's ways: a native operation, a pipeline that is merged, MULTI, WATCH, or a script.
+An append takes one of the Redis gateway's ways: a fast path, a pipeline that is merged, MULTI, WATCH, or a script.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

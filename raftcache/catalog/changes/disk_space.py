@@ -113,7 +113,7 @@ def _reserve_for_job(
     placed: dict[ShardId, list[NodeId]] = {}
     unplaced: list[ShardId] = []
     # The largest shards go first, because small ones fill the gaps that are left.
-    copies = sorted(_pending_copies(metadata, job), key=lambda each: -space.needed_bytes(each[0].shard))
+    copies = sorted(_pending_replicas(metadata, job), key=lambda each: -space.needed_bytes(each[0].shard))
     for count, (shard, source, receiver) in enumerate(copies, 1):
         if count % STEP_REPLICAS == 0:
             yield
@@ -141,7 +141,7 @@ def _reserve_for_job(
     )
 
 
-def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMetadata, NodeId | None, NodeId | None]]:
+def _pending_replicas(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMetadata, NodeId | None, NodeId | None]]:
     """Returns `(shard, source, receiver)` for each replica that the job has yet to create. The source is given only for
     a decommission or a node replacement. The receiver is None if it will be chosen later.
     """

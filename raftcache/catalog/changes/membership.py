@@ -191,7 +191,7 @@ def with_change_finished(
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
         return metadata
-    positions = {placed.replica: place for place, placed in enumerate(shard.replicas)}
+    positions = {placed.replica: position for position, placed in enumerate(shard.replicas)}
     if change.outgoing in positions:
         positions[change.incoming] = positions[change.outgoing]
     listed = []

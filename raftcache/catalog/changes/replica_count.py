@@ -110,7 +110,7 @@ def with_voters_added(
 ) -> ClusterMetadata:
     """Returns the metadata with a change begun that gives the shard a voter on each of `nodes`."""
     first = metadata.next_replica
-    joining = [ReplicaMetadata(ReplicaId(first + place), node, "joining") for place, node in enumerate(nodes)]
+    joining = [ReplicaMetadata(ReplicaId(first + position), node, "joining") for position, node in enumerate(nodes)]
     change = ReplicaCountChange(incoming=tuple(placed.replica for placed in joining), id=job_id)
     allocated = replace(metadata, next_replica=first + len(nodes))
     return with_change(allocated, replace(shard, replicas=(*shard.replicas, *joining)), change)

@@ -135,7 +135,7 @@ def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
     lost, lines = finding.lost, []
 
     def name(key: bytes | None) -> str:
-        found = _split_key(recovery, key)
+        found = _namespace_and_key(recovery, key)
         return "" if found is None else f"'{printable(found[1])}' in {found[0]}"
 
     def gap(after: str, before: str) -> str:
@@ -164,7 +164,7 @@ def _shortened(items: list[str]) -> list[str]:
     return [*items[:SHOWN_MAX], f"and {rest} more (-o json lists all)"] if rest > 0 else items
 
 
-def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
+def _namespace_and_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
     """Returns the namespace's name and the client's key for a stored key, or None for an internal record."""
     from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
     from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, TABLE_DATA, namespace_of
@@ -180,7 +180,7 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
     from raftcache.server.offline.split_lineage import ranges_of
 
     def name(key: bytes | None) -> Document | None:
-        found = _split_key(recovery, key)
+        found = _namespace_and_key(recovery, key)
         return None if found is None else {"namespace": found[0], "key": bytes_document(found[1])}
 
     lost = finding.lost

@@ -216,7 +216,7 @@ def restore_requests(
     for number, saved in _records_to_restore(names, head, columns):
         groups.setdefault(number, []).append(saved)
     for number, group in groups.items():
-        for keys in _split_requests(group):
+        for keys in _batch_keys(group):
             yield admin_pb2.RestoreKeysRequest(
                 backup=manifest.id,
                 namespace=names.get(number, ""),
@@ -251,7 +251,7 @@ def _records_to_restore(
             yield GARBAGE, admin_pb2.SavedKey(key=key, value=ranges, version=1)
 
 
-def _split_requests(keys: list[admin_pb2.SavedKey]) -> Iterator[list[admin_pb2.SavedKey]]:
+def _batch_keys(keys: list[admin_pb2.SavedKey]) -> Iterator[list[admin_pb2.SavedKey]]:
     """Splits `keys` into lists of at most `REQUEST_KEYS_MAX` keys and `BLOCK_BYTES` bytes, or of a single key."""
     part: list[admin_pb2.SavedKey] = []
     size = 0

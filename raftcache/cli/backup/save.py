@@ -42,7 +42,7 @@ value on a host without a spare core (`benchmarks/operations/backup.py`).
 """
 RENAMES_MAX = 5
 """How often a save copies shards again because of a rename, before it gives up."""
-COPY_POLL_SECONDS = 0.1
+BACKUP_COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
 """The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
 writes in this time.
@@ -159,7 +159,7 @@ def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> a
         if clock.monotonic_ns() > give_up_ns:
             hint = "`raftcache status` shows what is wrong; `--resume` continues the backup"
             raise CliError(f"the split of shard {unrecorded[0]} does not end", code=ExitCode.UNAVAILABLE, hint=hint)
-        time.sleep(COPY_POLL_SECONDS)
+        time.sleep(BACKUP_COPY_POLL_SECONDS)
 
 
 def _read_auth_table(admin: AdminClient) -> AuthTable:
@@ -231,7 +231,7 @@ class _SaveAttempt:
             try:
                 for of in wanted:
                     with self._skipping_split_shard(admin, of):
-                        _request_copy(admin, of, copy_rate)
+                        _request_backup_copy(admin, of, copy_rate)
                 for of in wanted:
                     with self._skipping_split_shard(admin, of):
                         self._save_shard(admin, of, copy_rate)
@@ -240,7 +240,7 @@ class _SaveAttempt:
                 self._failed.add((of.shard, of.node))
                 with suppress(CliError, RaftCacheError):
                     for of in wanted:
-                        _release_copy(admin, of)
+                        _release_backup_copy(admin, of)
 
     @contextmanager
     def _skipping_split_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> Iterator[None]:
@@ -249,19 +249,19 @@ class _SaveAttempt:
             yield
         except ShardWasSplit:
             self._split.add(of.shard)
-            _release_copy(admin, of)
+            _release_backup_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf, copy_rate: int) -> None:
         """Streams a shard's backup copy into the archive. A partly saved shard continues if the copy is the same."""
-        while not (made := _request_copy(admin, of, copy_rate)).copy:
-            self._progress.pause(COPY_POLL_SECONDS)
+        while not (made := _request_backup_copy(admin, of, copy_rate)).copy:
+            self._progress.pause(BACKUP_COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
         begun = self._manifest.shards.get(of.shard)
         parts = begun.parts if begun is not None and begun.source == source else []
         self._progress.advance(records=sum(part.records for part in parts))
         request = admin_pb2.ReadCopyRequest(of=of, copy=made.copy, offset=sum(part.stored_bytes for part in parts))
         self._archive.save_shard(self._manifest, source, self._read_blocks(admin, request), begun if parts else None)
-        _release_copy(admin, of)
+        _release_backup_copy(admin, of)
 
     def _read_blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[BackupBlock]:
         """Yields the blocks of a backup copy, and counts each toward the progress and the rate limit."""
@@ -285,12 +285,14 @@ class _SaveAttempt:
             yield data
 
 
-def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf, bytes_per_second: int) -> admin_pb2.CopyShardResponse:
+def _request_backup_copy(
+    admin: AdminClient, of: admin_pb2.CopyOf, bytes_per_second: int
+) -> admin_pb2.CopyShardResponse:
     """Asks a node for a backup copy of a shard. The call may be repeated, and returns the copy's id once it is ready."""
     request = admin_pb2.CopyShardRequest(of=of, bytes_per_second=bytes_per_second)
     return admin.call_with_retries(request)
 
 
-def _release_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:
+def _release_backup_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:
     """Tells a node that it may delete its backup copy of a shard."""
     admin.call_with_retries(admin_pb2.ReleaseCopyRequest(of=of))

@@ -11,7 +11,7 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.cli.transfer.parts import CollectionPart, StreamCounters, split_elements
+from raftcache.cli.transfer.parts import CollectionPart, StreamCounters, batch_elements
 from raftcache.errors import Corruption
 from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.elements import elements_of
@@ -23,7 +23,7 @@ from raftcache.statemachine.model.collection_records import (
     page_prefix,
     page_record_key,
     pages_ever_of,
-    split_page_key,
+    parse_page_key,
 )
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.results import KeyEntry, ValueType
@@ -81,7 +81,7 @@ def read_namespace(
                 yield restorable(entry)
         for key, record in records_in(PAGES) if prefixes else ():
             page = decode_record(key, record)
-            if split_page_key(page.key)[0] in prefixes:
+            if parse_page_key(page.key)[0] in prefixes:
                 pages.put(page.key, page.value)
         for key in roots:
             yield restorable(decode_record(key, roots.get(key)))
@@ -113,7 +113,7 @@ def _parts_of(entry: KeyEntry, read_page: Callable[[int], bytes]) -> Iterator[Co
     """Yields the collection of the key `entry` in parts of bounded size. `read_page` returns its pages by number."""
     collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
     part = CollectionPart(entry.key, collection.value_type.name.lower())
-    for elements in split_elements(elements_of(collection, 0, collection.length())):
+    for elements in batch_elements(elements_of(collection, 0, collection.length())):
         if part.elements:
             part.more = True
             yield part

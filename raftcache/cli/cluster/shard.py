@@ -66,13 +66,13 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     key = take_key(left, key_b64)
     reject_extra_arguments(left)
     with translate_errors(writes=False), AdminClient(target) as admin:
-        place = admin.query(admin_pb2.LocateKeyRequest(key=key, namespace=target.namespace))
+        location = admin.query(admin_pb2.LocateKeyRequest(key=key, namespace=target.namespace))
         cluster = admin.cluster()
-    found = find_shard(cluster, place.shard)
+    found = find_shard(cluster, location.shard)
     names = [node_name(cluster, replica.node) for replica in found.replicas]
     led_by = node_name(cluster, found.leader_node) if found.leader else None
-    document = as_document(place, key=bytes_document(key), leader_name=led_by, replica_names=names)
-    text = f"slot {place.slot}, shard {place.shard}, leader {led_by or 'NONE'}, replicas on {', '.join(names)}"
+    document = as_document(location, key=bytes_document(key), leader_name=led_by, replica_names=names)
+    text = f"slot {location.slot}, shard {location.shard}, leader {led_by or 'NONE'}, replicas on {', '.join(names)}"
     show(output, "location", document, text)
 
 

@@ -54,7 +54,7 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
 
 def _advice(nodes: list["DataDirectoryCheck"]) -> str:
     """Returns what an operator should do about the worst damage in these data directories."""
-    if shards := sorted(shard for found in nodes for shard in found.lost_without_copy()):
+    if shards := sorted(shard for found in nodes for shard in found.lost_without_other_replica()):
         names = ", ".join(map(str, shards))
         return _NO_OTHER_REPLICA.format(shards=f"shard {names}" if len(shards) == 1 else f"the shards {names}")
     return ADVICE[max(found.verdict for found in nodes).name.lower()]

@@ -65,8 +65,8 @@ def log(
             with_values = values and of_shard != CATALOG_SHARD
             commands = [_to_json(command, "", with_values) for command in _decode_commands(entry)]
             if output == JSON:
-                place = {"shard": of_shard, "index": str(entry.index), "term": str(entry.term), "status": status}
-                write_json("log-entry", place | {"commands": commands})
+                position = {"shard": of_shard, "index": str(entry.index), "term": str(entry.term), "status": status}
+                write_json("log-entry", position | {"commands": commands})
             else:
                 for command in commands or ["-"]:
                     click.echo(f"{of_shard:<3} {entry.index:<8} {entry.term:<4} {status:<9}  {_to_text(command)}")

@@ -125,7 +125,7 @@ def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool
     given = {each: ctx.params.get(each) for each in (typed if only_typed else TARGET_PARAMETERS)}
     environ = {} if only_typed else os.environ
     text, origin = _find_endpoints(given.get("endpoints"), name, profiles, creates_profile=creates_profile)
-    endpoints, url = options.split_endpoints(text)
+    endpoints, url = options.parse_endpoints_and_url(text)
     if url.has_secret and "endpoints" in typed:
         raise click.UsageError(
             "--endpoints holds a password or token, which other users of this machine can see in the process list. "

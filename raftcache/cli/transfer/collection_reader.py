@@ -14,8 +14,8 @@ from raftcache.cli.transfer.parts import (
     CollectionPart,
     Element,
     StreamCounters,
+    batch_elements,
     bytes_of,
-    split_elements,
 )
 
 FIRST_COUNT = 32
@@ -58,7 +58,7 @@ def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionP
     elements, following = _parse(type_name, reply, _START, FIRST_COUNT)
     if following is not None:
         return None
-    groups = list(split_elements(elements))
+    groups = list(batch_elements(elements))
     return [CollectionPart(key, type_name, group, at, at + 1 < len(groups)) for at, group in enumerate(groups)]
 
 
@@ -96,7 +96,7 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
             count = 1  # The reply may have been too large.
             continue
         elements, position = _parse(type_name, reply, position, count)
-        yield from split_elements(elements)
+        yield from batch_elements(elements)
         count = max(1, min(4 * count, COUNT_MAX, count * 4 * PART_BYTES_MAX // max(1, bytes_of(elements))))
 
 

@@ -19,8 +19,8 @@ from raftcache.cli.transfer.parts import (
     CollectionPart,
     Element,
     StreamCounters,
+    batch_elements,
     bytes_of,
-    split_elements,
 )
 from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
 from raftcache.statemachine.model.slots import slot_of, tag_of
@@ -77,7 +77,7 @@ class CollectionWriter:
         """Writes the next part of a collection. A small collection may be buffered until a later `write` or `flush`.
         Only the `ttl` that comes with the last part is used.
         """
-        groups = list(split_elements(part.elements))
+        groups = list(batch_elements(part.elements))
         if not part.number and not part.more and len(groups) == 1 and part.type != "stream":
             self._add_to_batch(part, ttl)
             return

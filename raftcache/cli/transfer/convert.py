@@ -42,15 +42,15 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
         if len(old) > NAMESPACE_NAME_BYTES_MAX:
             raise CliError(f"the original would become {old}, which is too long a name", code=ExitCode.USAGE)
-        copy = create_temporary_namespace(admin, name, mark=".converting-", pinned=pinned, existing=existing)
+        temporary = create_temporary_namespace(admin, name, mark=".converting-", pinned=pinned, existing=existing)
         try:
-            note(f"copying the keys into {copy}")
-            _copy_keys(admin, source=replace(target, namespace=name), copy=replace(target, namespace=copy))
+            note(f"copying the keys into {temporary}")
+            _copy_keys(admin, source=replace(target, namespace=name), temporary=replace(target, namespace=temporary))
             admin.restart_deadline()
-            (filled,) = admin.namespaces(copy)
+            (filled,) = admin.namespaces(temporary)
             request = admin_pb2.ReplaceNamespaceRequest(
                 name=name,
-                replacement=copy,
+                replacement=temporary,
                 old_name=old,
                 if_version=original.version,
                 if_replacement_version=filled.version,
@@ -59,18 +59,18 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             done = admin.send(request).description
         except (CliError, RaftCacheError, KeyboardInterrupt):
             note(f"namespace {name} has all its keys; `raftcache namespace list` shows its kind")
-            drop_temporary_namespace(admin, copy)
+            drop_temporary_namespace(admin, temporary)
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
 
 
-def _copy_keys(admin: AdminClient, *, source: Target, copy: Target) -> None:
-    """Copies all keys of the namespace of `source` into that of `copy`. Raises: `CliError` if a key has a lease."""
-    with open_client(source) as reader, open_client(copy) as writer:
+def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:
+    """Copies all keys of the namespace of `source` into that of `temporary`. Raises: `CliError` if a key has a lease."""
+    with open_client(source) as reader, open_client(temporary) as writer:
         clock = ClusterClock(writer)
         clock.now_ms()
         exporter = Exporter(reader, NamespaceCommands(admin, source.namespace), clock.now_ms)
-        importer = Importer(writer, NamespaceCommands(admin, copy.namespace), clock)
+        importer = Importer(writer, NamespaceCommands(admin, temporary.namespace), clock)
         importer.run(exporter.lines(exporter.entries()))
     if exporter.leased:
         message = f"{plural(exporter.leased, 'key')} of {source.namespace} cannot be copied, because of a lease"

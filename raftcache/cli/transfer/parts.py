@@ -55,7 +55,7 @@ def bytes_of(elements: list[Element]) -> int:
     return sum(len(word) for element in elements for word in element)
 
 
-def split_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
+def batch_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
     """Groups `elements` into non-empty lists within the limits of a part. A larger element gets a list of its own."""
     part: list[Element] = []
     size = 0

@@ -82,23 +82,23 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
         with open_client(target) as client, AdminClient(target) as admin:
             prepare_namespace(admin, target.namespace, yes=yes or bool(resume))
             evicted_before = eviction_count(target)
-            copy = _RedisCopier(source, client, NamespaceCommands(admin, target.namespace))
-            counts = copy.run(token_prefix, cursor=position[1], losses=int(position[2]))
-        _note_differences(copy, source, others)
+            copier = _RedisCopier(source, client, NamespaceCommands(admin, target.namespace))
+            counts = copier.run(token_prefix, cursor=position[1], losses=int(position[2]))
+        _note_differences(copier, source, others)
         if libraries := int(info.get("number_of_libraries", 0)):
             note(f"left out: the function libraries of this Redis ({libraries:,}); raftcache has EVAL, but no FCALL")
         _report_result(counts, others, target.namespace, output)
         check_no_evictions(target, evicted_before)
-        if copy.losses:
+        if copier.losses:
             raise CliError(
-                f"{plural(copy.losses, 'key')} could not be imported whole", hint="all other keys are imported"
+                f"{plural(copier.losses, 'key')} could not be imported whole", hint="all other keys are imported"
             )
 
 
-def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
+def _note_differences(copier: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
     """Prints notes on what the import shortened or left out. `others` comes from `RedisSource.other_databases`."""
-    if copy.cut_ttls:
-        note(f"shortened {plural(copy.cut_ttls, 'TTL')} to 100 years")
+    if copier.cut_ttls:
+        note(f"shortened {plural(copier.cut_ttls, 'TTL')} to 100 years")
     if not source.can_watch:
         note("a large collection may have changed unnoticed while it was read: this user may not call WATCH and MULTI")
     if others is None:

@@ -164,7 +164,7 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
 
     Raises: `CliError`.
     """
-    parts = _split_url(url)
+    parts = _parse_url(url)
     user, password = unquote_to_bytes(parts.username or ""), os.environb.get(b"REDISCLI_AUTH")
     if not password and user and has_terminal():
         password = os.fsencode(click.prompt("Password for Redis", hide_input=True, err=True))
@@ -190,7 +190,7 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
         connection.disconnect()  # type: ignore[no-untyped-call] # and this one
 
 
-def _split_url(url: str) -> SplitResult:
+def _parse_url(url: str) -> SplitResult:
     """Returns the parts of a Redis URL. Raises: `CliError` if it is malformed or holds a password.
 
     redis-py's own parser takes a mistyped database for 0 and no host for localhost.

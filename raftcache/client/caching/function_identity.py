@@ -65,10 +65,10 @@ def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
         os.path.realpath(module["__file__"]), (module, module.get("__spec__")), _parts(function, inner)
     )
     digest = hashlib.sha256(source)
-    place = (key_space, name, digest.digest())
-    if _DEFINITIONS.setdefault(place, definition).conflicts_with(definition):
+    identity_key = (key_space, name, digest.digest())
+    if _DEFINITIONS.setdefault(identity_key, definition).conflicts_with(definition):
         raise TypeError(f"another cached function is also named {name}, and would share its results: give `key`")
-    _DEFINITIONS[place] = definition
+    _DEFINITIONS[identity_key] = definition
     for value in _captured(inner):
         with suppress(TypeError, RecursionError):
             digest.update(b"\0" + canonical_text(value).encode())

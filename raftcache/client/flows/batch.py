@@ -15,10 +15,10 @@ from typing import Any
 
 from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry
-from raftcache.client.flows.sessions import Ticket
+from raftcache.client.flows.sessions import ReservedSequence
 from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause
 from raftcache.client.flows.tracing import operation_name
-from raftcache.client.flows.unary import allows_stale, make_attempt, refresh_shard_map, stamp, take_ticket
+from raftcache.client.flows.unary import allows_stale, make_attempt, refresh_shard_map, reserve_sequence, stamp
 from raftcache.client.model.arguments import check_list
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import BATCH, Operation, fill_operation
@@ -37,13 +37,13 @@ A larger operation is sent alone.
 class _BatchItem:
     """One operation of a batch, with its position in the batch and its retry state."""
 
-    __slots__ = ("index", "operation", "settled", "shard", "ticket", "unknown")
+    __slots__ = ("index", "operation", "reserved", "settled", "shard", "unknown")
 
     def __init__(self, index: int, operation: Operation[Any]) -> None:
         self.index = index
         self.operation = operation
         self.shard = -1
-        self.ticket: Ticket | None = None
+        self.reserved: ReservedSequence | None = None
         self.unknown = False
         """Whether an earlier attempt of this write may have been applied."""
         self.settled = False
@@ -89,7 +89,7 @@ class BatchRun:
                 failure = yield from self._ensure_shard_map()
                 if failure is None:
                     candidates = self._next_round()
-                    failure = yield from self._take_tickets(candidates)
+                    failure = yield from self._reserve_sequences(candidates)
                 if failure is not None:
                     self._retry_at_once = self._retry.record_failure(failure)
                     if not failure.retryable:
@@ -105,7 +105,7 @@ class BatchRun:
                     yield from self._back_off(failure)
         finally:
             for item in self._pending:
-                self._release_ticket(item)
+                self._release_sequence(item)
         return self._outcomes
 
     def _ensure_shard_map(self) -> Flow[CallFailure | None]:
@@ -130,9 +130,9 @@ class BatchRun:
 
     def _is_ready(self, item: _BatchItem) -> bool:
         """Returns whether the operation has its sequence number, or needs none."""
-        return item.ticket is not None or self._core.sessions is None or not item.operation.kind.writes
+        return item.reserved is not None or self._core.sessions is None or not item.operation.kind.writes
 
-    def _take_tickets(self, candidates: list[_BatchItem]) -> Flow[CallFailure | None]:
+    def _reserve_sequences(self, candidates: list[_BatchItem]) -> Flow[CallFailure | None]:
         """Reserves sequence numbers for as many writes among `candidates` as possible. Afterwards at least one
         operation can be sent, or the last failure is returned.
         """
@@ -150,9 +150,9 @@ class BatchRun:
                 # Send the others first: their responses may advance the session's window.
                 full.add(item.shard)
                 continue
-            found = yield from take_ticket(self._core, self._retry, sessions, item.shard, item.operation.slot)
-            if isinstance(found, Ticket):
-                item.ticket = found
+            found = yield from reserve_sequence(self._core, self._retry, sessions, item.shard, item.operation.slot)
+            if isinstance(found, ReservedSequence):
+                item.reserved = found
                 ready += 1
             else:
                 failure = found
@@ -177,7 +177,7 @@ class BatchRun:
         worst: CallFailure | None = None
         for (endpoint, chunk), response in zip(chunks, responses, strict=True):
             retry.endpoint = endpoint
-            for item, result in zip(chunk, _split_response(response, len(chunk), endpoint), strict=True):
+            for item, result in zip(chunk, _results_per_operation(response, len(chunk), endpoint), strict=True):
                 retry.shard = item.shard
                 failure = self._on_result(item, result)
                 if failure is not None:
@@ -208,11 +208,11 @@ class BatchRun:
 
     def _fill(self, message: kv_pb2.Operation, item: _BatchItem) -> None:
         """Copies an operation into `message`, with the stamp of a write or the consistency of a read."""
-        copy = fill_operation(message, item.operation)
-        if item.ticket is not None:
-            stamp(copy, item.ticket)
+        filled = fill_operation(message, item.operation)
+        if item.reserved is not None:
+            stamp(filled, item.reserved)
         elif self._stale and not item.operation.kind.writes:
-            copy.consistency = types_pb2.CONSISTENCY_STALE
+            filled.consistency = types_pb2.CONSISTENCY_STALE
 
     def _on_result(self, item: _BatchItem, result: Any) -> CallFailure | None:
         """Settles an operation with its protobuf result or `CallFailure`, or returns the failure for a retry."""
@@ -231,7 +231,7 @@ class BatchRun:
         failure: CallFailure = result
         self._core.authorization.on_failure(failure, retry.authorization)
         writes = operation.kind.writes
-        decision = decide_retry(failure, writes=writes, stamped=item.ticket is not None, unknown=item.unknown)
+        decision = decide_retry(failure, writes=writes, stamped=item.reserved is not None, unknown=item.unknown)
         if decision is RetryDecision.AMBIGUOUS:
             retry.record_failure(failure)  # So that the next call avoids this endpoint.
             self._settle(item, retry.ambiguous_error(failure.error))
@@ -240,9 +240,9 @@ class BatchRun:
             self._settle(item, retry.annotate(failure.error))
             return None
         item.unknown = decision is RetryDecision.RETRY and (item.unknown or (writes and not failure.definite))
-        if decision is not RetryDecision.RETRY and item.ticket is not None:
-            session = item.ticket.session
-            self._release_ticket(item)
+        if decision is not RetryDecision.RETRY and item.reserved is not None:
+            session = item.reserved.session
+            self._release_sequence(item)
             if decision is RetryDecision.REOPEN_SESSION and self._core.sessions is not None:
                 self._core.sessions.on_expired(session)
         return failure
@@ -252,14 +252,14 @@ class BatchRun:
         assert not item.settled, f"operation {item.index} of a batch has two outcomes"
         self._outcomes[item.index] = outcome
         item.settled = True
-        self._release_ticket(item)
+        self._release_sequence(item)
 
-    def _release_ticket(self, item: _BatchItem) -> None:
+    def _release_sequence(self, item: _BatchItem) -> None:
         """Releases the operation's sequence number, if it has one."""
-        ticket, item.ticket = item.ticket, None
-        if ticket is not None:
+        reserved, item.reserved = item.reserved, None
+        if reserved is not None:
             assert self._core.sessions is not None
-            self._core.sessions.release(ticket)
+            self._core.sessions.release(reserved)
 
     def _back_off(self, failure: CallFailure) -> Flow[None]:
         """Waits before the next round, or fails all pending operations if no retry is possible."""
@@ -281,7 +281,7 @@ class BatchRun:
         self._pending = []
 
 
-def _split_response(response: Any, count: int, endpoint: str) -> Sequence[Any]:
+def _results_per_operation(response: Any, count: int, endpoint: str) -> Sequence[Any]:
     """Returns a protobuf result or a `CallFailure` for each of the `count` operations of a batch request."""
     if type(response) is CallFailure:
         return [response] * count

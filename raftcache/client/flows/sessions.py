@@ -1,18 +1,18 @@
 """The client's side of exactly-once writes: one session for each shard, shared by all threads or tasks of a process.
 
-A write takes a *ticket*, which is the session and its next sequence number. The write is sent with that stamp as often
-as necessary, and the shard applies it once. The ticket is released when the outcome is known, or the caller has given
+A write reserves its session's next sequence number. The write is sent with that stamp as often
+as necessary, and the shard applies it once. The number is released when the outcome is known, or the caller has given
 up. The shard may forget all sequence numbers below the first one that is still in flight.
 
 Rules of this file:
 - the first write that needs a session opens it, and the others wait;
 - at most `WINDOW` sequence numbers are in use, counted from the first one in flight. The shard refuses more, so callers
   wait while the window is full;
-- a ticket may be released while a copy of its write is still on the network. Each write tells the shard the first
+- a sequence number may be released while a copy of its write is still on the network. Each write tells the shard the first
   number in flight, and the shard never applies a lower one;
-- a signal handler may raise between any two lines, so that a ticket is never released. After such an interrupt, a
-  session whose window is full is replaced instead of waited for. Writes that have its tickets go on using it;
-- the session of a shard that was split is forgotten. Writes that have its tickets go on using it, because only that
+- a signal handler may raise between any two lines, so that a sequence number is never released. After such an interrupt, a
+  session whose window is full is replaced instead of waited for. Writes that have its sequence numbers go on using it;
+- the session of a shard that was split is forgotten. Writes that have its sequence numbers go on using it, because only that
   shard knows whether they took effect;
 - sessions belong to one process. Two processes that numbered their writes in one session would get each other's
   responses.
@@ -42,7 +42,7 @@ class WriteSession:
         self.next_sequence = 1
         """The sequence number that the next write gets."""
         self.first_unacked = 1
-        """The lowest sequence number whose write is not finished. Invariant: the tickets of all lower numbers were
+        """The lowest sequence number whose write is not finished. Invariant: all lower numbers were
         released.
         """
         self.in_flight: set[int] = set()
@@ -52,12 +52,12 @@ class WriteSession:
         advance again.
         """
 
-    def free_tickets(self) -> int:
+    def free_sequences(self) -> int:
         """Returns how many sequence numbers are left in the window."""
         return self.first_unacked + WINDOW - self.next_sequence
 
 
-class Ticket(NamedTuple):
+class ReservedSequence(NamedTuple):
     """A session and a sequence number, reserved for one write and sent with all its retries."""
 
     session: WriteSession
@@ -87,12 +87,12 @@ class WriteSessions:
     def __init__(self, new_waiter: Callable[[], Waiter]) -> None:
         self._new_waiter = new_waiter
         # Re-entrant: while the lock is held, the garbage collector may end an abandoned flow, which releases its
-        # ticket.
+        # sequence number.
         self._lock = RLock()
         self._by_shard: dict[int, _CurrentSession] = {}
 
-    def take(self, shard: int) -> Ticket | Waiter | None:
-        """Reserves a sequence number for a write to `shard`, and returns it as a `Ticket`.
+    def take(self, shard: int) -> ReservedSequence | Waiter | None:
+        """Reserves a sequence number for a write to `shard`, and returns it as a `ReservedSequence`.
 
         Returns a `Waiter` instead if the caller must wait for it and try again. Returns None if the caller must open a
         session; it must then call `on_opened` or `on_open_failed`, whatever happens.
@@ -106,7 +106,7 @@ class WriteSessions:
                 sequence = session.next_sequence
                 session.next_sequence = sequence + 1
                 session.in_flight.add(sequence)
-                return Ticket(session, sequence)
+                return ReservedSequence(session, sequence)
             if session is not None and session.interrupted:
                 self.on_expired(session)
             if state.session is None and not state.opening:
@@ -122,11 +122,11 @@ class WriteSessions:
             state = self._by_shard.get(shard)
             if state is None or state.session is None:
                 return state is None or not state.opening
-            return state.session.free_tickets() > 0
+            return state.session.free_sequences() > 0
 
-    def release(self, ticket: Ticket) -> None:
+    def release(self, reserved: ReservedSequence) -> None:
         """Releases a write's sequence number. It must be called once for each."""
-        session, sequence = ticket
+        session, sequence = reserved
         with self._lock:
             session.in_flight.remove(sequence)
             if sequence != session.first_unacked:
@@ -136,7 +136,7 @@ class WriteSessions:
             session.first_unacked = sequence
             state = self._by_shard.get(session.shard)
             if state is not None and state.waiters and state.session is session:
-                state.wake(session.free_tickets())
+                state.wake(session.free_sequences())
 
     def stop_waiting(self, shard: int, waiter: Waiter) -> None:
         """Removes a waiting caller. If it was woken meanwhile, the next caller is woken in its place."""

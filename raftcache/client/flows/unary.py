@@ -1,7 +1,7 @@
 """The flows (see `steps`) that send one request: routing, session stamps, attempts and retries.
 
     send_with_retries ── needs a shard ───► refresh_shard_map   fetches the shard map
-           │             needs a ticket ──► take_ticket         opens the session, or waits for it
+           │             needs a number ──► reserve_sequence    opens the session, or waits for it
            └── call ──► a response, or `decide_retry` and the next attempt
 
 Both clients run these same flows. `calls` and `batch` have the flows that send many requests.
@@ -15,7 +15,7 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.leader_check import has_same_leaders
 from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry
 from raftcache.client.flows.routes import NO_SHARD
-from raftcache.client.flows.sessions import Ticket, WriteSession, WriteSessions
+from raftcache.client.flows.sessions import ReservedSequence, WriteSession, WriteSessions
 from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Step, WaitFor
 from raftcache.client.flows.tracing import operation_name
 from raftcache.client.model.errors import ClientClosed, ConditionFailed
@@ -109,7 +109,7 @@ def _send_attempts(
     sessions = core.sessions if writes else None
     by_slot = slot != NO_SLOT and (sessions is not None or core.options.routing == "direct")
     unknown = False
-    ticket: Ticket | None = None
+    reserved: ReservedSequence | None = None
     try:
         while True:
             failure: CallFailure | None = None
@@ -118,15 +118,15 @@ def _send_attempts(
                 failure = yield from refresh_shard_map(core, retry)
             if failure is None:
                 shard = retry.shard = routes.shard_of(slot, of_key=of_key)
-                if sessions is not None and ticket is None:
-                    found = yield from take_ticket(core, retry, sessions, shard, slot)
+                if sessions is not None and reserved is None:
+                    found = yield from reserve_sequence(core, retry, sessions, shard, slot)
                     if isinstance(found, CallFailure):
                         failure = found
                     else:
-                        ticket = found
+                        reserved = found
             if failure is None:
-                if ticket is not None:
-                    stamp(message, ticket)
+                if reserved is not None:
+                    stamp(message, reserved)
                 retry.attempts += 1
                 outcome = yield route_attempt(core, retry, method, message, shard, writes=writes, stale=stale)
                 if type(outcome) is not CallFailure:
@@ -138,18 +138,18 @@ def _send_attempts(
                 failure = outcome
                 core.authorization.on_failure(failure, retry.authorization)
                 _raise_if_closed(core, retry, failure, writes=writes, unknown=unknown)
-                decision = decide_retry(failure, writes=writes, stamped=ticket is not None, unknown=unknown)
+                decision = decide_retry(failure, writes=writes, stamped=reserved is not None, unknown=unknown)
                 if decision is RetryDecision.AMBIGUOUS:
                     retry.record_failure(failure)  # So that the next call avoids this endpoint.
                     raise retry.ambiguous_error(failure.error)
                 if decision is RetryDecision.REFUSED:
                     raise retry.annotate(failure.error)
                 unknown = decision is RetryDecision.RETRY and (unknown or (writes and not failure.definite))
-                if ticket is not None and sessions is not None and decision is not RetryDecision.RETRY:
-                    sessions.release(ticket)
+                if reserved is not None and sessions is not None and decision is not RetryDecision.RETRY:
+                    sessions.release(reserved)
                     if decision is RetryDecision.REOPEN_SESSION:
-                        sessions.on_expired(ticket.session)
-                    ticket = None
+                        sessions.on_expired(reserved.session)
+                    reserved = None
             elif not failure.retryable:
                 raise retry.ambiguous_error(failure.error) if unknown else retry.annotate(failure.error)
             pause = retry.backoff(failure, at_once=retry.record_failure(failure))
@@ -158,9 +158,9 @@ def _send_attempts(
             if pause:
                 yield Pause(pause)
     finally:
-        if ticket is not None:
+        if reserved is not None:
             assert sessions is not None
-            sessions.release(ticket)
+            sessions.release(reserved)
 
 
 def route_attempt(
@@ -193,9 +193,9 @@ def make_attempt(
     return call
 
 
-def stamp(message: Any, ticket: Ticket) -> None:
+def stamp(message: Any, reserved: ReservedSequence) -> None:
     """Writes the session id and the sequence numbers into a write request."""
-    session, sequence = ticket
+    session, sequence = reserved
     target = message.stamp
     target.session, target.sequence, target.first_unacked = session.id, sequence, session.first_unacked
 
@@ -289,9 +289,9 @@ def _check_same_cluster(
     return None
 
 
-def take_ticket(
+def reserve_sequence(
     core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int, slot: int
-) -> Generator[Step, Any, Ticket | CallFailure]:
+) -> Generator[Step, Any, ReservedSequence | CallFailure]:
     """Reserves a sequence number in the session with `shard`. It opens the session if there is none, and waits while
     the window is full. If it returns a failure, the write has not been sent.
     """
@@ -304,7 +304,7 @@ def take_ticket(
             split = WrongShard(f"shard {shard} was split while the write waited for its session")
             return CallFailure(split, definite=True, retryable=True)
         found = sessions.take(shard)
-        if isinstance(found, Ticket):
+        if isinstance(found, ReservedSequence):
             return found
         if found is None:
             failure = yield from _open_session(core, retry, sessions, shard)

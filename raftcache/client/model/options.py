@@ -183,10 +183,10 @@ def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
 
     Raises: `ConfigError`.
     """
-    return split_endpoints(endpoints)[0]
+    return parse_endpoints_and_url(endpoints)[0]
 
 
-def split_endpoints(endpoints: str | Iterable[str]) -> tuple[tuple[str, ...], ClientUrl]:
+def parse_endpoints_and_url(endpoints: str | Iterable[str]) -> tuple[tuple[str, ...], ClientUrl]:
     """Parses `"h:p,h:p"`, a `raftcache://` URL or a list. Returns the distinct `host:port` addresses, and the other
     parts of the URL, which are empty if `endpoints` is not a URL.
 
@@ -251,7 +251,7 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     except ValueError as error:
         raise ConfigError(f"RAFTCACHE_TIMEOUT must be a duration such as 500ms or 5s, not {timeout_text!r}") from error
     ca, cert, key = (environ.get(f"RAFTCACHE_{name}") or None for name in ("CA", "CERT", "KEY"))
-    addresses, url = split_endpoints(endpoints)
+    addresses, url = parse_endpoints_and_url(endpoints)
     credentials = complete_credentials(url.credentials, addresses, environ)
     return {
         "endpoints": addresses,
@@ -325,7 +325,7 @@ class ConfiguredClient:
 
         Raises: `ConfigError`.
         """
-        addresses, url = split_endpoints(endpoints)
+        addresses, url = parse_endpoints_and_url(endpoints)
         credentials = Credentials(user or "", password or "", token or "").or_else(url.credentials)
         if "" not in (user, password, token):
             credentials = complete_credentials(credentials, addresses, os.environ)

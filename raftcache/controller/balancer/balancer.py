@@ -21,7 +21,13 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.auto_split import AutoSplitter
 from raftcache.controller.balancer.cluster_stats import ClusterStats
-from raftcache.controller.balancer.cluster_view import CancelMove, CannotAct, MoveReplica, NodeHealth, PreferLeader
+from raftcache.controller.balancer.cluster_view import (
+    BalancerBlocked,
+    CancelMove,
+    MoveReplica,
+    NodeHealth,
+    PreferLeader,
+)
 from raftcache.controller.balancer.convert import (
     BY_PLANNER,
     apply_decisions,
@@ -166,7 +172,7 @@ class Balancer:
             return
         decisions = list(islice(planned.decisions, PAUSES_PER_SLICE))
         for decision in decisions:
-            if isinstance(decision, CannotAct):
+            if isinstance(decision, BalancerBlocked):
                 planned.notices.append(decision.reason)
             elif decision is not None:
                 planned.steps.append(decision)

@@ -80,13 +80,13 @@ class CancelMove:
 
 
 @dataclass(slots=True, frozen=True)
-class CannotAct:
+class BalancerBlocked:
     """A notice that the balancer should act and cannot. The reason tells operators what would help."""
 
     reason: str
 
 
-Decision = MoveReplica | PreferLeader | CancelMove | CannotAct
+Decision = MoveReplica | PreferLeader | CancelMove | BalancerBlocked
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ class ShardView:
     """
     moving: MoveReplica | None = None
     """The shard's queued or running replica move, if the balancer submitted it."""
-    pinned: bool = False
+    operator_placed: bool = False
     """Whether an operator has recently placed the shard's replicas, so that balancing leaves them alone."""
     stopped: tuple[NodeId, ...] = ()
     """The nodes that respond, but whose voter of this shard has been stopped for `heal.after`."""

@@ -115,7 +115,7 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
 def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) -> list[ShardView]:
     """Returns the planner's view of each shard in the order of ids, without filling children and closed parents."""
     settings, busy = metadata.settings, busy_shards(metadata)
-    pinned: set[ShardId] = set()
+    operator_placed: set[ShardId] = set()
     moving: dict[ShardId, MoveReplica] = {}
     for job in metadata.jobs.values():
         spec, age_ms = job.spec, abs(now_ms - job.ended_ms)
@@ -123,7 +123,7 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
             continue
         vetoed = job.origin.by == BY_PLANNER and job.note == CANCELLED_BY_OPERATOR
         if (vetoed or job.origin.by == OPERATOR.by) and age_ms < settings.balance_pin_ms:
-            pinned.add(spec.shard)
+            operator_placed.add(spec.shard)
         if vetoed and age_ms < settings.heal_after_ms:
             # Even healing waits: the operator wants to move the replica elsewhere.
             busy.add(spec.shard)
@@ -147,7 +147,7 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
             load=0 if measured is None else round(measured.load),
             busy=number in busy or len(voters) < len(shard.replicas),
             moving=move if move is not None and move.source in voters else None,
-            pinned=number in pinned,
+            operator_placed=number in operator_placed,
             stopped=tuple([placed.node for placed in shard.voters() if placed.replica in stopped]) if stopped else (),
             blocked=blocked.get(number, {}),
             slots=sum([hi - lo for lo, hi in shard.ranges]),

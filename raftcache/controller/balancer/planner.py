@@ -27,8 +27,8 @@ from raftcache.catalog.changes.disk_space import STATE_COPIES
 from raftcache.catalog.changes.job_submit import OPEN_JOBS_MAX
 from raftcache.catalog.placement import DomainOverlap, Locality, choose_node, domain_overlap, missing_label
 from raftcache.controller.balancer.cluster_view import (
+    BalancerBlocked,
     CancelMove,
-    CannotAct,
     ClusterView,
     Decision,
     MoveReplica,
@@ -76,7 +76,7 @@ def plan(cluster: ClusterView) -> Decisions:
     planner, settings = _Planner(cluster), cluster.settings
     yield from planner.cancel_failed_moves()
     if outage := _wide_outage(cluster):
-        yield CannotAct(outage)
+        yield BalancerBlocked(outage)
         return
     yield from planner.heal()
     if settings.balance_leaders:
@@ -210,7 +210,7 @@ class _Planner:
                 yield self._move(shard, lost, target, f"the replica on node {self._name(lost)} has stopped")
         for node, obstacle in sorted(obstacles.items()):
             which = "replicas of the dead" if node in dead else "the stopped replicas of"
-            yield CannotAct(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
+            yield BalancerBlocked(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
 
     def relieve_lagging_nodes(self) -> Decisions:
         """Yields decisions that move the leadership of shards away from nodes whose event loop keeps running late."""
@@ -326,7 +326,7 @@ class _Planner:
     def _may_move(self, number: ShardId) -> bool:
         """Returns whether a replica of the shard may move for another reason than healing."""
         shard = self._by_id[number]
-        return self.moves < self._moves_max and not shard.pinned and self._is_healthy_and_idle(shard)
+        return self.moves < self._moves_max and not shard.operator_placed and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
         """Returns whether the voters are on different hosts, and evenly spread over that many zones and racks."""

@@ -210,7 +210,7 @@ def _candidates(
     shards, settings = _data_shards(cluster), cluster.settings
     large = [shard for shard in shards if shard.state_bytes > settings.split_size_bytes]
     hot = [shard for shard in shards if seen.hot_ms.get(shard.shard, 0) >= HOT_WAITS * settings.balance_after_ms]
-    shareable = [shard for shard in shards if not shard.pinned] if idle else []
+    shareable = [shard for shard in shards if not shard.operator_placed] if idle else []
     return [
         *[(shard, SplitTrigger.SIZE) for shard in sorted(large, key=lambda shard: -shard.state_bytes)],
         *[(shard, SplitTrigger.LOAD) for shard in sorted(hot, key=lambda shard: -shard.load)],

@@ -1,6 +1,6 @@
 """The server for the Redis protocol (RESP2 and RESP3), on the standalone port and the cluster port.
 
-    connection ─► client ─► slot queues ─► dispatcher ─┬─ one native operation ─► node
+    connection ─► client ─► slot queues ─► dispatcher ─┬─ a fast path ─► node
     socket,       checks,   order in       sessions,   └─ a leader call ─► executor at the slot's leader:
     parser        MULTI     each slot      retries                         read, run the commands, commit
 

@@ -41,9 +41,9 @@ from raftcache.shard.rpc.messages import (
     PULL_METADATA,
     READ_BACKUP_COPY,
     RELEASE_BACKUP_COPY,
-    MakeCopyRequest,
-    ReadCopyRequest,
-    ReleaseCopyRequest,
+    MakeBackupCopyRequest,
+    ReadBackupCopyRequest,
+    ReleaseBackupCopyRequest,
 )
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
@@ -85,7 +85,9 @@ class BackupAdmin:
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
-    async def copy(self, backup: int, shard: ShardId, node: NodeId, *, bytes_per_second: int = 0) -> tuple[int, int]:
+    async def make_backup_copy(
+        self, backup: int, shard: ShardId, node: NodeId, *, bytes_per_second: int = 0
+    ) -> tuple[int, int]:
         """Asks `node` to copy its replica of the shard for a backup, with all writes that were acknowledged before the
         first such call. `bytes_per_second` slows the copying down; 0 means as fast as for a snapshot.
 
@@ -95,7 +97,7 @@ class BackupAdmin:
         Raises: `PreconditionFailed` if that node cannot make the copy; `ShardWasSplit`; `Unavailable` while a split
         is still filling the shard.
         """
-        self._check_copy(backup, shard, node)
+        self._check_backup_request(backup, shard, node)
         registry = self._node.require_engine().registry
         listed = registry.metadata.shards.get(shard)
         if listed is not None and isinstance(listed.change, NewShard) and shard not in registry.owners:
@@ -106,7 +108,7 @@ class BackupAdmin:
         except WrongShard as error:
             raise ShardWasSplit(f"shard {shard} was split, and its keys are in the two new shards") from error
         status = await self._peers.call(
-            node, MAKE_BACKUP_COPY, MakeCopyRequest(backup, shard, index_min, bytes_per_second)
+            node, MAKE_BACKUP_COPY, MakeBackupCopyRequest(backup, shard, index_min, bytes_per_second)
         )
         return status.copy, status.age_ms
 
@@ -116,13 +118,13 @@ class BackupAdmin:
 
         Raises: `PreconditionFailed` if the copy is gone or damaged.
         """
-        self._check_copy(backup, shard, node)
-        return await self._peers.call(node, READ_BACKUP_COPY, ReadCopyRequest(backup, shard, copy, offset))
+        self._check_backup_request(backup, shard, node)
+        return await self._peers.call(node, READ_BACKUP_COPY, ReadBackupCopyRequest(backup, shard, copy, offset))
 
     async def release(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Tells `node` to delete the copy of the shard that it made for the backup."""
-        self._check_copy(backup, shard, node)
-        await self._peers.call(node, RELEASE_BACKUP_COPY, ReleaseCopyRequest(backup, shard))
+        self._check_backup_request(backup, shard, node)
+        await self._peers.call(node, RELEASE_BACKUP_COPY, ReleaseBackupCopyRequest(backup, shard))
 
     async def auth_table(self, *, always_enabled: bool) -> AuthTable:
         """Returns the cluster's current users, roles and tokens for a backup, by a linearizable read of the catalog.
@@ -153,7 +155,7 @@ class BackupAdmin:
 
         await self._peers.update_metadata(with_report)
 
-    def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
+    def _check_backup_request(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Raises `InvalidRequest` for a wrong backup, shard or node, and `Unavailable` outside a cluster. A shard that
         was split counts as known, because its backup copy outlives it.
         """

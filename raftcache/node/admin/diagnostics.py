@@ -7,7 +7,7 @@ from collections import defaultdict
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
-from raftcache.node.admin.event_replication import LIST_EVENTS, keeper_nodes
+from raftcache.node.admin.event_replication import LIST_EVENTS, event_peers
 from raftcache.node.admin.model import EXAMINE_NODE, NODE_LOAD, ClusterLoad, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
@@ -32,9 +32,9 @@ class DiagnosticsAdmin:
         return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:
-        """Returns the nodes to ask for events: this one and the `keeper_nodes`, or all if one is unreachable."""
+        """Returns the nodes to ask for events: this one and the `event_peers`, or all if one is unreachable."""
         here = {self._node.node}
-        others = set(keeper_nodes(metadata)) - here
+        others = set(event_peers(metadata)) - here
         if all(map(self._node.network.connected, others)):
             return others | here
         return set(metadata.nodes) | here

@@ -14,8 +14,8 @@ from raftcache.statemachine.model.collection_records import (
     page_prefix,
     page_record_key,
     pages_ever_of,
+    parse_page_key,
     root_head_of,
-    split_page_key,
 )
 from raftcache.statemachine.model.footprint import node_footprint
 from raftcache.statemachine.model.layout import (
@@ -48,7 +48,7 @@ def check_collections(table: KeyTable) -> list[bytes]:
             else:
                 used[prefix] = numbers
     stored = table.records.scan(data_prefix(PAGES), data_prefix(PAGES + 1))
-    pages = (split_page_key(record_key[DATA_PREFIX_BYTES:]) for record_key, _ in stored)
+    pages = (parse_page_key(record_key[DATA_PREFIX_BYTES:]) for record_key, _ in stored)
     unused = [(prefix, number) for prefix, number in pages if number not in used.get(prefix, ())]
     for prefix, group in groupby(unused, key=lambda page: page[0]):
         PageDeleter(table, pages_max=0).free(prefix, [number for _, number in group])

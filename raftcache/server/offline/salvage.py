@@ -125,13 +125,13 @@ def salvage(
     """
     with ExitStack() as stack:
         files = [stack.enter_context(closing(DamagedFile(each.path, each.root))) for each in (state, *others)]
-        copy = _CheckpointCopy(state, records)
-        copy.read_tree(files[0])
-        copy.delete_outdated_slots()
-        if copy.deficits():
+        salvaged = _CheckpointSalvage(state, records)
+        salvaged.read_tree(files[0])
+        salvaged.delete_outdated_slots()
+        if salvaged.deficits():
             trees = [_records_of(file, each) for file, each in zip(files[1:], others, strict=True)]
-            copy.fill_slots([*trees, *(file.all_records for file in files)])
-        return copy.finish(shard, metadata, entries)
+            salvaged.fill_slots([*trees, *(file.all_records for file in files)])
+        return salvaged.finish(shard, metadata, entries)
 
 
 def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Record]]:
@@ -139,7 +139,7 @@ def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Re
     return lambda: filter(None, file.walk(state.root))
 
 
-class _CheckpointCopy:
+class _CheckpointSalvage:
     """An unfinished copy of a possibly damaged checkpoint."""
 
     def __init__(self, state: StateFile, records: LmdbRecords) -> None:

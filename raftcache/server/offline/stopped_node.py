@@ -39,7 +39,7 @@ class StateFile:
 
 
 @dataclass(slots=True, frozen=True)
-class ReplicaRemains:
+class SurvivingReplica:
     """The state files and log entries of one replica that are left in a stopped node's data directory."""
 
     path: str
@@ -100,20 +100,20 @@ class StoppedNode:
             self.notes += map(str, self._log.damage)
             self._trusted &= self._log.hard_states is not None
 
-    def replicas(self, metadata: ClusterMetadata) -> Iterator[ReplicaRemains]:
+    def replicas(self, metadata: ClusterMetadata) -> Iterator[SurvivingReplica]:
         """Yields what is left of each replica that this node's log or `metadata` places here."""
         found = self._log
         if found is not None:
             for replica, log in found.logs.items():
                 pieces = [log, *found.remnants.get(replica, [])]
                 end = max((log.last_term(), log.last_index()), found.floors.get(replica, (0, 0)))
-                yield ReplicaRemains(
+                yield SurvivingReplica(
                     self.path, replica, log.shard, self._state_files(replica), pieces, end, self._trusted
                 )
         for shard in metadata.shards.values():
             placed = shard.on_node(self.node)
             if placed is not None and (found is None or placed.replica not in found.logs):
-                yield ReplicaRemains(
+                yield SurvivingReplica(
                     self.path, placed.replica, shard.shard, self._state_files(placed.replica), [], (0, 0), trusted=False
                 )
 

@@ -35,7 +35,7 @@ from raftcache.raft.quorum import VoteResult, joint_vote
 from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
 from raftcache.server.offline.split_lineage import SlotClaims, format_slots, listed_slots
-from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StateFile, StoppedNode
+from raftcache.server.offline.stopped_node import DISK, StateFile, StoppedNode, SurvivingReplica
 from raftcache.server.offline.stored_metadata import newest_metadata
 from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
@@ -127,7 +127,7 @@ class UnsafeRecovery:
             self.notes.append("the list of shards is lost: all shards that are not named below are missing")
         absent = self.metadata.nodes.keys() - {survivor.node for survivor in self._survivors}
         self.notes += [f"no directory of node {self.metadata.display_name(node)} is used" for node in sorted(absent)]
-        self._shards: dict[ShardId, list[ReplicaRemains]] = {shard: [] for shard in sorted(self.metadata.shards)}
+        self._shards: dict[ShardId, list[SurvivingReplica]] = {shard: [] for shard in sorted(self.metadata.shards)}
         for survivor in self._survivors:
             for remains in survivor.replicas(self.metadata):
                 self._shards.setdefault(remains.shard, []).append(remains)
@@ -231,7 +231,7 @@ def _keys_in(records: Records, slots: SlotRanges) -> int:
 
 @contextmanager
 def _rebuild_shard(
-    shard: ShardId, replicas: list[ReplicaRemains], metadata: ClusterMetadata
+    shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata
 ) -> Iterator[tuple[RecoveredShard, Records | None]]:
     """Rebuilds one shard in a temporary directory, from the checkpoint that saves most and the log entries after it.
 
@@ -261,7 +261,7 @@ def _rebuild_shard(
 
 @contextmanager
 def _rebuild_from(
-    state: StateFile, shard: ShardId, replicas: list[ReplicaRemains], metadata: ClusterMetadata
+    state: StateFile, shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata
 ) -> Iterator[tuple[RecoveredShard, Records]]:
     """Rebuilds one shard from the checkpoint `state` and the later entries. Yields the outcome and the records."""
     checkpoint = state.checkpoint
@@ -308,7 +308,7 @@ def _entry_with_time(pieces: list[ReplicaLog], index: Index) -> LogEntry | None:
     return None
 
 
-def _describe_missing(reached: tuple[int, int], configuration: bytes, replicas: list[ReplicaRemains]) -> str:
+def _describe_missing(reached: tuple[int, int], configuration: bytes, replicas: list[SurvivingReplica]) -> str:
     """Describes the writes that a shard may lack after a recovery up to the term and index `reached`, or returns "" if
     it is complete. An empty `configuration` means that the voters are unknown.
     """

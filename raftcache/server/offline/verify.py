@@ -97,7 +97,7 @@ class DataDirectoryCheck:
             if log is not None:
                 log.close()
 
-    def lost_without_copy(self) -> set[ShardId]:
+    def lost_without_other_replica(self) -> set[ShardId]:
         """Returns the shards that cannot start again from this directory, and have no replica on another node."""
         if self.verdict == DamageVerdict.NEEDS_REPLACING:
             return self.unreplicated

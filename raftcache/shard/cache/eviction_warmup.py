@@ -62,7 +62,7 @@ class WarmupTask:
     """The replicas, with their nodes, from which the order may still be copied. The first one is being used."""
     received: deque[tuple[bytes, int]]
     """The keys received from a source, with their `EvictionPolicy.score`, that are not yet looked up here."""
-    copying: bool = False
+    has_first_page: bool = False
     """Whether the first source has already sent a page of keys."""
     next_key: bytes = b""
     """The stored key at which the scan of the stored records continues."""
@@ -169,7 +169,7 @@ class EvictionWarmup:
 
     def _request_page(self, task: WarmupTask) -> None:
         peer, node = task.sources[0]
-        request = EvictionOrderRequest(peer, task.namespace, not task.copying, task.replica.replica_id)
+        request = EvictionOrderRequest(peer, task.namespace, not task.has_first_page, task.replica.replica_id)
         self._env.rpc.call(node, EVICTION_ORDER, request, partial(self._on_page, task, node))
         self._env.network.flush()
 
@@ -179,14 +179,14 @@ class EvictionWarmup:
         if isinstance(page, RaftCacheError):
             # Every warm-up waits while one request times out, so none of them tries this node again.
             for each in self._tasks:
-                each.copying = each.copying and each.sources[0][1] != node
+                each.has_first_page = each.has_first_page and each.sources[0][1] != node
                 each.sources = [source for source in each.sources if source[1] != node]
         elif page:
             task.received.extend(page)
-            task.copying = True
+            task.has_first_page = True
         else:
-            task.sources = [] if task.copying else task.sources[1:]
-            task.copying = False
+            task.sources = [] if task.has_first_page else task.sources[1:]
+            task.has_first_page = False
 
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ def _add_received(task: WarmupTask) -> None:
         entry = task.table.stored_under(key, task.namespace)
         if entry is not None and not entry.lease:
             size += len(entry.key) + len(entry.value)
-            policy.add_copied(key, score)
+            policy.add_from_peer(key, score)
 
 
 def _add_stored(task: WarmupTask) -> None:

@@ -30,7 +30,7 @@ class ReplicaUsageReport:
 
     shard: ShardId
     applied_index: int
-    allotment: QuotaAllocation
+    allocation: QuotaAllocation
     namespaces: dict[int, ReplicaNamespaceUsage]
     """The usage of each namespace, by namespace number."""
 

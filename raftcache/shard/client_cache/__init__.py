@@ -10,7 +10,7 @@ the *cached slots*, and a new leader delays writes to those for a *grace period*
 - `leader`: grants the delegations and the copies of one shard, during one term.
 - `recall_gate`: the write gate that recalls copies, and sets writes aside until they are dropped.
 - `written_keys`: the one place that says which copies an operation would make stale.
-- `copy_table`: which delegation has a copy of which key.
+- `cached_keys`: which delegation has a copy of which key.
 - `cached_slots`: the replicated record of the slots with copies, and the grace period.
 - `delegations`: a caching client, its delegations, and the messages that it gets.
 """

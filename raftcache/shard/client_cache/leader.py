@@ -22,8 +22,8 @@ from typing import Final
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, Slot
+from raftcache.shard.client_cache.cached_keys import CachedKeyTable
 from raftcache.shard.client_cache.cached_slots import CachedSlots
-from raftcache.shard.client_cache.copy_table import CopyTable
 from raftcache.shard.client_cache.delegations import CacheTotals, CopyNotice, Delegation, GrantNotice
 from raftcache.shard.client_cache.recall_gate import RecallGate
 from raftcache.shard.env import Env
@@ -111,7 +111,7 @@ class CacheLeader:
         self._term = replica.raft.term
         self._context = context
         self._wake: Callable[[], None] = partial(wake, self)
-        self.copies = CopyTable(context.totals, self._wake)
+        self.copies = CachedKeyTable(context.totals, self._wake)
         self.slots = CachedSlots(self._machine.ownership, context.proposals, elected_ns)
         self.gate = RecallGate(context.env, context.pending, self._machine, self.copies, self.slots, self._wake)
         self._duration_ms = context.registry.metadata.settings.client_cache_delegation_ms
@@ -297,7 +297,7 @@ class CacheLeader:
         if not isinstance(result, GetResult):
             return "uncacheable"
         entry, valid_ms = result.entry, 0
-        if machine.hid_early:
+        if machine.read_hid_expired_key:
             return "expired"  # Its expiry is not in the log yet, so the next leader could bring it back.
         if entry is not None and (entry.lease or len(entry.value) > VALUE_BYTES_MAX):
             return "uncacheable"

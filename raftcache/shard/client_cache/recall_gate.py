@@ -19,8 +19,8 @@ from typing import Final
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RecallPending
 from raftcache.ids import Slot
+from raftcache.shard.client_cache.cached_keys import CachedKeyTable
 from raftcache.shard.client_cache.cached_slots import CachedSlots
-from raftcache.shard.client_cache.copy_table import CopyTable
 from raftcache.shard.client_cache.delegations import Delegation
 from raftcache.shard.client_cache.written_keys import WrittenKeys, WrittenNamespaces, written_by
 from raftcache.shard.env import Env
@@ -76,7 +76,7 @@ class RecallGate:
         env: Env,
         pending: PendingRequests,
         machine: StateMachine,
-        copies: CopyTable,
+        copies: CachedKeyTable,
         slots: CachedSlots,
         wake: Callable[[], None],
     ) -> None:

@@ -32,7 +32,7 @@ def needs_space(ready: Ready) -> bool:
     return bool(ready.entries) or (ready.snapshot is not None and not ready.snapshot_keeps_log)
 
 
-def split_ready(ready: Ready) -> tuple[Ready | None, Ready]:
+def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
     """Splits `ready` into the part that a full log can persist now (term, vote and their messages; None if there is
     none) and the rest. The first part has number 0, so the Raft core goes on waiting for the rest.
     """
@@ -76,7 +76,7 @@ def _depends_on_log(message: Message) -> bool:
     return isinstance(message, RequestVote) or (isinstance(message, AppendEntriesReply) and not message.rejected)
 
 
-def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[ReplicaId, int]:
+def allocate_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[ReplicaId, int]:
     """Chooses the replicas that may write into the last `free_bytes` of a full log. Returns, for each, the number of
     its last `Ready` that may be written.
 

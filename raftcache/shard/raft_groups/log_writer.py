@@ -29,11 +29,11 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import LogLatency
 from raftcache.shard.raft_groups.log_reserve import (
     ReplicaReady,
-    allot_reserve,
+    allocate_reserve,
     backlogged_replicas,
     drop_superseded_acks,
     needs_space,
-    split_ready,
+    partition_ready,
 )
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.replica.pending_requests import PendingRequests
@@ -278,7 +278,7 @@ class LogWriter:
         """Returns the part of `batch` that may be written with only `free_bytes` left in the log. The other entries,
         and the messages that depend on them, go back into the next batch.
         """
-        entitled_to = allot_reserve(batch, free_bytes)
+        entitled_to = allocate_reserve(batch, free_bytes)
         passing: list[ReplicaReady] = []
         held: list[ReplicaReady] = []
         behind: set[ReplicaId] = set()
@@ -286,7 +286,7 @@ class LogWriter:
             key = replica.replica_id
             if ready.number > entitled_to.get(key, 0) and (key in behind or needs_space(ready)):
                 behind.add(key)
-                now, later = split_ready(ready)
+                now, later = partition_ready(ready)
                 held.append((replica, later))
                 if now is not None:
                     passing.append((replica, now))

@@ -109,13 +109,13 @@ class ReplicatedDocument(Generic[D]):
     def __init__(
         self,
         kind: DocumentKind,
-        copy: DocumentCache[D],
+        cache: DocumentCache[D],
         env: Env,
         registry: ReplicaRegistry,
         submit: Callable[[Sequence[Request], ReplySink], None],
     ) -> None:
         self._kind = kind
-        self._cache = copy
+        self._cache = cache
         self._env = env
         self._registry = registry
         self._submit_to = submit

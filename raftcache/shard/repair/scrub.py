@@ -20,7 +20,7 @@ Rules of this file:
 
 Caveats:
 - a checkpoint is verified in one go, and the rate limit pauses the scrub afterwards. A slow check would outlast it;
-- that check pins nothing, so it has no result if the replica takes its next checkpoint first. Such a busy replica
+- that check retains nothing, so it has no result if the replica takes its next checkpoint first. Such a busy replica
   rewrites its free list all the time, and its records are still checked one by one.
 """
 
@@ -245,7 +245,7 @@ class Scrubber:
                 self._lifecycle.on_error(replica, error)
             yield self._scheduler.call_soon
         if not audit.is_complete and self._still_uses(replica, machine):
-            # New keys arrived faster than they were read, so only a pinned commit can be checked to its end.
+            # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
             path = replica.state.data_path
             self._charge(_verification_bytes(replica))
             yield from self._wait_for(partial(self._state_repair.verify, replica))
@@ -336,7 +336,7 @@ def _pass_bytes(replica: Replica) -> int:
     records_bytes = max(
         size + replica.machine.write_back.unstored_bytes, replica.machine.record_count * RECORD_BYTES_MIN
     )
-    # The file also has free and pinned pages, seldom more than used ones.
+    # The file also has free and retained pages, seldom more than used ones.
     return 2 * FILE_BYTES + 2 * size + _verification_bytes(replica) + records_bytes
 
 

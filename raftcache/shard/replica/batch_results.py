@@ -26,7 +26,7 @@ def match_results(results: Sequence[Result], requests: Sequence[Request], shard:
         if type(operation) is not PutMany:
             found.append(reader.next_single())
         elif request.stamp is None:
-            found.append(reader.next_unsplit())
+            found.append(reader.next_whole())
         else:
             found.append(reader.next_many(len(operation.keys)))
     assert reader.is_done(), f"{len(results)} results are more than {len(requests)} requests have"
@@ -40,38 +40,38 @@ class _ResultReader:
         self._results = results
         self._shard = shard
         self._position = 0
-        self._split_results: Iterator[Result] = iter(())
-        """The `_split_left` remaining results, one per put, of the `PutManyResult` that is being split."""
-        self._split_left = 0
+        self._single_results: Iterator[Result] = iter(())
+        """The `_singles_left` remaining results, one per put, of the `PutManyResult` that is being split."""
+        self._singles_left = 0
 
     def is_done(self) -> bool:
         """Returns whether all results have been handed out, including each single one of merged puts."""
-        return self._position == len(self._results) and not self._split_left
+        return self._position == len(self._results) and not self._singles_left
 
-    def next_unsplit(self) -> Result:
+    def next_whole(self) -> Result:
         """Returns the next result as the state machine gave it, even if it covers several puts."""
-        assert not self._split_left, f"{self._split_left} puts of result {self._position} belong to nobody"
+        assert not self._singles_left, f"{self._singles_left} puts of result {self._position} belong to nobody"
         self._position += 1
         return self._results[self._position - 1]
 
     def next_single(self) -> Result:
         """Returns the result of the next single command, splitting a `PutManyResult` if necessary."""
-        if not self._split_left:
-            result = self.next_unsplit()
+        if not self._singles_left:
+            result = self.next_whole()
             if not isinstance(result, PutManyResult):
                 return result
-            self._split_results, self._split_left = _split_result(result, self._shard), result.count
-        self._split_left -= 1
-        return next(self._split_results)
+            self._single_results, self._singles_left = _unmerge(result, self._shard), result.count
+        self._singles_left -= 1
+        return next(self._single_results)
 
     def next_many(self, count: int) -> Result | Unavailable:
         """Returns one result for the next `count` puts. If their results cannot be expressed as one, it returns an
         error that asks the sender to retry them singly.
         """
-        if not self._split_left:
+        if not self._singles_left:
             result = self._results[self._position]
             if isinstance(result, PutManyResult) and result.count == count:
-                return self.next_unsplit()
+                return self.next_whole()
         singles = [self.next_single() for _ in range(count)]
         last = singles[-1]
         if isinstance(last, WriteResult):
@@ -84,7 +84,7 @@ class _ResultReader:
         return PutResultsDiffer(f"shard {self._shard}: the puts have different results; retry each by itself")
 
 
-def _split_result(result: PutManyResult, shard: ShardId) -> Iterator[Result]:
+def _unmerge(result: PutManyResult, shard: ShardId) -> Iterator[Result]:
     """Yields one result for each put that `result` covers: its revision, or the failure if it was refused."""
     refused = set(result.refused)
     revision = result.revision - (result.count - len(refused))

@@ -299,7 +299,7 @@ class PendingReads:
                 self._pending.redirect(request, self._shard)
             return renewal is not None
         if knows_time:
-            if renewal is None and not machine.hid_early:
+            if renewal is None and not machine.read_hid_expired_key:
                 return False
             request.shard_time_ms = now_ms
         if self._raft.role is RaftRole.LEADER:

@@ -25,7 +25,7 @@ from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.operations import Evict, SplitOperation
 
 
@@ -94,11 +94,11 @@ class SplitGate(WriteGate):
     before that while too many changed records wait to be copied. The commands of the split itself always pass.
     """
 
-    def __init__(self, raft: Raft, tracker: CopyTracker) -> None:
+    def __init__(self, raft: Raft, tracker: SplitCopyTracker) -> None:
         self.blocks_all = False
         """Whether the split is in its last step, during which nothing else may enter the log."""
         self.changed_bytes_max = 0
-        """The `CopyTracker.changed_bytes` from which writes wait, or 0 if there is no limit."""
+        """The `SplitCopyTracker.changed_bytes` from which writes wait, or 0 if there is no limit."""
         self.is_removed = False
         """Whether the split has ended, so that the gate never blocks again."""
         self._raft = raft

@@ -415,7 +415,7 @@ OFFER_LOG: Final = Rpc(36, LogOffer, None, timeout_ms=2000)
 # --- Backups ----------------------------------------------------------------------------------------------------------
 
 
-class MakeCopyRequest(Struct):
+class MakeBackupCopyRequest(Struct):
     """A request to copy a shard's state, with at least the entries up to `index_min`, for the backup with this id."""
 
     backup: int
@@ -425,8 +425,8 @@ class MakeCopyRequest(Struct):
     """How fast the backup wants the state to be copied; 0 means as fast as for a snapshot."""
 
 
-class CopyStatus(Struct):
-    """A node's response to a `MakeCopyRequest`."""
+class BackupCopyStatus(Struct):
+    """A node's response to a `MakeBackupCopyRequest`."""
 
     copy: int
     """The copy's id, or 0 while it is not made yet."""
@@ -434,11 +434,11 @@ class CopyStatus(Struct):
     """How long ago the copied state was fixed."""
 
 
-MAKE_BACKUP_COPY: Final = Rpc(44, MakeCopyRequest, CopyStatus, timeout_ms=1500)
+MAKE_BACKUP_COPY: Final = Rpc(44, MakeBackupCopyRequest, BackupCopyStatus, timeout_ms=1500)
 """Starts a copy of a shard's state for a backup, and returns its status. The caller repeats it until the copy is made."""
 
 
-class ReadCopyRequest(Struct):
+class ReadBackupCopyRequest(Struct):
     """A request for the bytes at `offset` of the copy with the id `copy`, which a backup has of a shard."""
 
     backup: int
@@ -447,18 +447,18 @@ class ReadCopyRequest(Struct):
     offset: U64
 
 
-READ_BACKUP_COPY: Final = Rpc(45, ReadCopyRequest, bytes, timeout_ms=10_000)
+READ_BACKUP_COPY: Final = Rpc(45, ReadBackupCopyRequest, bytes, timeout_ms=10_000)
 """Returns the next bytes of a backup's copy of a shard."""
 
 
-class ReleaseCopyRequest(Struct):
+class ReleaseBackupCopyRequest(Struct):
     """A request to free the copy that a backup has of a shard."""
 
     backup: int
     shard: ShardId
 
 
-RELEASE_BACKUP_COPY: Final = Rpc(46, ReleaseCopyRequest, None, timeout_ms=1500)
+RELEASE_BACKUP_COPY: Final = Rpc(46, ReleaseBackupCopyRequest, None, timeout_ms=1500)
 """Frees a backup's copy of a shard."""
 
 # --- Splits -----------------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Takes the next step of each split whose parent this node leads, from the cluster metadata and the parent's state.
 
     the parent's state   the metadata            the step
-    open                 lists the split         copy the records and close the shard (`ShardCopy`)
+    open                 lists the split         copy the records and close the shard (`SplitCopy`)
     open                 the split is cancelled  propose `AbortSplit`, as also after a failed copy
     has aborted it       lists the split         remove the children from the metadata
     closed               lists the split         open the children, and then give them the slots in the metadata
@@ -33,7 +33,7 @@ from raftcache.ids import NO_REPLICA, ShardId
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import SHARD_CLOSED, ShardClosedNotice
-from raftcache.shard.split.copy import ShardCopy, SplitContext, SplitFailure
+from raftcache.shard.split.split_copy import SplitContext, SplitCopy, SplitFailure
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import AbortSplit, Result
 from raftcache.statemachine.split import open_commands
@@ -50,13 +50,13 @@ UpdateMetadata = Callable[[Transform, Callable[[ClusterMetadata | RaftCacheError
 
 
 @dataclass(slots=True)
-class Opening:
+class ChildOpenProgress:
     """The progress of opening the two children of a closed shard that this node leads."""
 
     next_tick: int = 0
     """The tick at which the commands and the notice to all nodes are sent again."""
     opened: set[ShardId] = field(default_factory=set)
-    copy: ShardCopy | None = None
+    split_copy: SplitCopy | None = None
     """The copy that closed the shard, or None if another leader made it."""
 
 
@@ -64,13 +64,13 @@ class Splitter:
     """Carries out the splits of the shards that this node leads. There is one per node, used only on the event loop."""
 
     def __init__(self, context: SplitContext, update_metadata: UpdateMetadata) -> None:
-        self.copies: dict[ShardId, ShardCopy] = {}
+        self.split_copies: dict[ShardId, SplitCopy] = {}
         """The copies that this node makes, or has stopped because they failed, by the shard that is being split."""
         self._context = context
         self._env = context.env
         self._registry = context.registry
         self._update_metadata = update_metadata
-        self._openings: dict[ShardId, Opening] = {}
+        self._openings: dict[ShardId, ChildOpenProgress] = {}
         self._aborting: set[ShardId] = set()
         """The shards that have an `AbortSplit` in flight."""
         self._recording: set[ShardId] = set()
@@ -80,16 +80,20 @@ class Splitter:
         """Returns what the split of a shard that this node leads is waiting for, in words for operators."""
         if (opening := self._openings.get(shard)) is not None:
             return "the catalog to record the split" if len(opening.opened) == 2 else "the two new shards to open"
-        if (copy := self.copies.get(shard)) is None:
+        if (split_copy := self.split_copies.get(shard)) is None:
             return "its leader to begin"
-        return copy.waits_for() if copy.failure is None else f"the attempt to end, because {copy.failure.why}"
+        return (
+            split_copy.waits_for()
+            if split_copy.failure is None
+            else f"the attempt to end, because {split_copy.failure.why}"
+        )
 
     def tick(self) -> None:
         """Takes the next step of each split, and forgets those that have ended or that this node no longer leads."""
         metadata = self._registry.metadata
-        for shard, copy in list(self.copies.items()):
-            if not copy.is_current or listed_split(metadata, shard, copy.split.first_child) is None:
-                self.copies.pop(shard).stop()
+        for shard, split_copy in list(self.split_copies.items()):
+            if not split_copy.is_current or listed_split(metadata, shard, split_copy.split.first_child) is None:
+                self.split_copies.pop(shard).stop()
         self._openings = {shard: each for shard, each in self._openings.items() if self._listed_split(shard)}
         # No replica of a shard that has a change is quiesced for long.
         for replica in list(self._registry.active.values()):
@@ -109,8 +113,8 @@ class Splitter:
         if not replica.is_open:
             if split is not None:
                 self._step(replica, split)
-        elif (copy := self.copies.get(replica.shard)) is not None:
-            copy.advance()
+        elif (split_copy := self.split_copies.get(replica.shard)) is not None:
+            split_copy.advance()
         else:
             self._context.router.on_opened(replica.shard)
             if replica.is_leader:
@@ -155,32 +159,34 @@ class Splitter:
     def _copy_or_abort(self, replica: Replica, machine: StateMachine, split: Split) -> None:
         """Starts or continues the copy of an open shard, or proposes to abort the split if it is cancelled or failed."""
         shard, metadata = replica.shard, self._registry.metadata
-        if (copy := self.copies.get(shard)) is None:
+        if (split_copy := self.split_copies.get(shard)) is None:
             if machine.namespaces.allocation.next_number < metadata.namespaces.next_number:
                 # After a flush that came before the split, one child must not serve the old number, and one the new.
                 return
-            copy = self.copies[shard] = ShardCopy(self._context, replica, machine, split)
+            split_copy = self.split_copies[shard] = SplitCopy(self._context, replica, machine, split)
         if split.cancelled:
             by_operator = metadata.jobs[split.id].state is JobState.CANCELLING
-            copy.fail(SplitFailure("it was cancelled" if by_operator else "one of its nodes was down, full or stuck"))
-        if copy.failure is not None:
+            split_copy.fail(
+                SplitFailure("it was cancelled" if by_operator else "one of its nodes was down, full or stuck")
+            )
+        if split_copy.failure is not None:
             if shard not in self._aborting:
                 self._aborting.add(shard)
                 abort = AbortSplit(split.first_child)
                 self._context.proposals.propose(shard, abort, lambda _: self._aborting.discard(shard))
-        elif not copy.is_started and all(is_started(metadata.shards[child]) for child in split.children):
+        elif not split_copy.is_started and all(is_started(metadata.shards[child]) for child in split.children):
             self._env.observer.event("split_copy_started", shard=shard, job=split.id, records=machine.record_count)
-            copy.start()
+            split_copy.start()
         else:
-            copy.tick()
-            has_advanced = copy.percent >= metadata.jobs[split.id].done + PROGRESS_STEP_PERCENT
+            split_copy.tick()
+            has_advanced = split_copy.percent >= metadata.jobs[split.id].done + PROGRESS_STEP_PERCENT
             if has_advanced and self._env.timers.is_due(PROGRESS_EVERY_TICKS):
-                self._record(shard, split.first_child, partial(with_split_progress, percent=copy.percent))
+                self._record(shard, split.first_child, partial(with_split_progress, percent=split_copy.percent))
 
     def _record_abort(self, shard: ShardId, split: Split) -> None:
         """Removes the children of a split that the shard's log has aborted from the cluster metadata."""
-        copy = self.copies.get(shard)
-        failure = (copy.failure if copy else None) or SplitFailure(f"shard {shard} got another leader")
+        split_copy = self.split_copies.get(shard)
+        failure = (split_copy.failure if split_copy else None) or SplitFailure(f"shard {shard} got another leader")
 
         def on_recorded() -> None:
             self._env.observer.event("split_aborted", shard=shard, job=split.id, reason=failure.why)
@@ -193,10 +199,10 @@ class Splitter:
     def _open_children(self, replica: Replica, machine: StateMachine) -> None:
         """Tells all nodes that the parent is closed, opens its children, and then records the split as finished."""
         env, shard, first_child = self._env, replica.shard, machine.ownership.split
-        if (copy := self.copies.pop(shard, None)) is not None:
-            env.observer.event("split_closed", shard=shard, job=copy.split.id, paused_ms=copy.paused_ms)
-            copy.stop()
-        opening = self._openings.setdefault(shard, Opening(copy=copy))
+        if (split_copy := self.split_copies.pop(shard, None)) is not None:
+            env.observer.event("split_closed", shard=shard, job=split_copy.split.id, paused_ms=split_copy.paused_ms)
+            split_copy.stop()
+        opening = self._openings.setdefault(shard, ChildOpenProgress(split_copy=split_copy))
         if env.timers.now >= opening.next_tick:
             opening.next_tick = env.timers.now + REPEAT_EVERY_TICKS
             for child, command in open_commands(machine, replica.clock.now_ms(env.clock.monotonic_ns())).items():
@@ -208,13 +214,18 @@ class Splitter:
             self._record(shard, first_child, with_split_finished)
 
     def _on_opened(
-        self, shard: ShardId, first_child: ShardId, opening: Opening, child: ShardId, outcome: Result | RaftCacheError
+        self,
+        shard: ShardId,
+        first_child: ShardId,
+        opening: ChildOpenProgress,
+        child: ShardId,
+        outcome: Result | RaftCacheError,
     ) -> None:
         """Notes that `child` has opened, unless that failed. Once both have, it records the split as finished."""
         if not isinstance(outcome, RaftCacheError) and child not in opening.opened:
             opening.opened.add(child)
             if len(opening.opened) == 2:
-                pause = {} if opening.copy is None else {"paused_ms": opening.copy.paused_ms}
+                pause = {} if opening.split_copy is None else {"paused_ms": opening.split_copy.paused_ms}
                 self._env.observer.event("split_opened", shard=shard, **pause)
                 self._record(shard, first_child, with_split_finished)
 

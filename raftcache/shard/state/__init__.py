@@ -1,6 +1,6 @@
 """Moves the state of a node's replicas to disk and to other nodes.
 
-    apply ──► memtable ──flush──► LMDB ──pin, sync──► checkpoint ──copy, send──► snapshot on another replica
+    apply ──► memtable ──flush──► LMDB ──retain, sync──► checkpoint ──copy, send──► snapshot on another replica
 
 LMDB is committed without a sync, so after a crash a replica goes back to its checkpoint, and replays the log from
 there.

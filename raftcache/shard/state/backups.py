@@ -3,7 +3,7 @@
     requested ──the replica has applied `index_min`──► flushed ──► copied ──► read ──► released, or expired
 
 Rules of this file:
-- one state is copied at a time, because a copy pins old pages of the live state while it is
+- one state is copied at a time, because a copy retains old pages of the live state while it is
   made. It is made at once, however slowly it is read, so the shards of a backup are close in time;
 - the cluster comes first: when the disk gets full, all copies are dropped;
 - nothing is durable. After a restart, the backup command requests a new copy.
@@ -19,7 +19,12 @@ from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.messages import CopyStatus, MakeCopyRequest, ReadCopyRequest, ReleaseCopyRequest
+from raftcache.shard.rpc.messages import (
+    BackupCopyStatus,
+    MakeBackupCopyRequest,
+    ReadBackupCopyRequest,
+    ReleaseBackupCopyRequest,
+)
 from raftcache.shard.state.flusher import Flusher
 from raftcache.storage.backup.state_copy import BackupCopy
 
@@ -33,14 +38,14 @@ CATCH_UP_NS: Final = 10_000 * NS_PER_MS
 """For how long a copy waits for its replica to apply the required index. After that it fails, and the backup uses
 another replica.
 """
-COPY_NS: Final = 60_000 * NS_PER_MS
+BACKUP_COPY_NS: Final = 60_000 * NS_PER_MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
-COPY_NS_PER_BYTE: Final = 1_000
+BACKUP_COPY_NS_PER_BYTE: Final = 1_000
 """The time that each byte of state adds to that timeout: a second per megabyte, a sixteenth of the usual rate."""
 
 
 @dataclass(slots=True, eq=False)
-class HeldCopy:
+class HeldBackupCopy:
     """The copy of one shard's state for one backup, from the first request for it until it is released."""
 
     replica: Replica
@@ -66,11 +71,11 @@ class BackupCopies:
         self._clock = env.clock
         self._registry = registry
         self._flusher = flusher
-        self._held: dict[tuple[int, ShardId], HeldCopy] = {}
+        self._held: dict[tuple[int, ShardId], HeldBackupCopy] = {}
         """The pending, finished and failed copies, by backup id and shard."""
         self._last_request_ns: dict[int, int] = {}
         """The time of each backup's last request, by backup id."""
-        self._copying: HeldCopy | None = None
+        self._copying: HeldBackupCopy | None = None
         self._copy_due_ns = 0
 
     def tick(self) -> None:
@@ -85,7 +90,7 @@ class BackupCopies:
             for held in self._held.values():
                 if held.outcome is None:
                     self._fail(held, "the disk is stuck, or too slow")
-        self._begin_next_copy()
+        self._begin_next_backup_copy()
 
     def close(self) -> None:
         """Frees the copies of all backups."""
@@ -99,7 +104,7 @@ class BackupCopies:
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
-    def on_copy(self, request: MakeCopyRequest) -> CopyStatus:
+    def on_make(self, request: MakeBackupCopyRequest) -> BackupCopyStatus:
         """Starts a copy of the shard for a backup, unless it has one, and returns its status. It serves `MAKE_BACKUP_COPY`.
 
         Raises: `PreconditionFailed` if this node cannot make the copy; the backup should try another node.
@@ -110,19 +115,21 @@ class BackupCopies:
             replica = self._registry.local(shard)
             if replica is None:
                 raise PreconditionFailed(f"shard {shard} has no replica on this node")
-            held = self._held[backup, shard] = HeldCopy(replica, request.index_min, now_ns, request.bytes_per_second)
+            held = self._held[backup, shard] = HeldBackupCopy(
+                replica, request.index_min, now_ns, request.bytes_per_second
+            )
         self._last_request_ns[backup] = now_ns
         if len(self._last_request_ns) > BACKUPS_MAX:
             self._release(min(self._last_request_ns, key=lambda each: self._last_request_ns[each]))
-        self._begin_next_copy()
+        self._begin_next_backup_copy()
         if isinstance(held.outcome, RaftCacheError):
             self._release(backup, shard)
             raise held.outcome
         if held.outcome is None:
-            return CopyStatus(copy=0, age_ms=0)
-        return CopyStatus(copy=held.taken_ns, age_ms=(now_ns - held.taken_ns) // NS_PER_MS)
+            return BackupCopyStatus(copy=0, age_ms=0)
+        return BackupCopyStatus(copy=held.taken_ns, age_ms=(now_ns - held.taken_ns) // NS_PER_MS)
 
-    def on_read(self, request: ReadCopyRequest) -> bytes:
+    def on_read(self, request: ReadBackupCopyRequest) -> bytes:
         """Returns the bytes of a finished copy at the requested offset. It serves the RPC `READ_BACKUP_COPY`.
 
         Raises: `PreconditionFailed` if the copy is gone or damaged.
@@ -140,7 +147,7 @@ class BackupCopies:
         self.sent_bytes += len(data)
         return data
 
-    def on_release(self, request: ReleaseCopyRequest) -> None:
+    def on_release(self, request: ReleaseBackupCopyRequest) -> None:
         """Frees a backup's copy of a shard, if there is one. It serves the RPC `RELEASE_BACKUP_COPY`."""
         self._release(request.backup, request.shard)
 
@@ -155,7 +162,7 @@ class BackupCopies:
 
     # --- Copying ------------------------------------------------------------------------------------------------------
 
-    def _begin_next_copy(self) -> None:
+    def _begin_next_backup_copy(self) -> None:
         """Begins the first pending copy whose replica has caught up, unless one is being made. Impossible ones fail."""
         for held in self._held.values():
             if self._copying is not None or held.outcome is not None:
@@ -170,12 +177,14 @@ class BackupCopies:
                 )
             elif replica.raft.applied >= held.index_min:
                 self._copying = held
-                self._copy_due_ns = self._clock.monotonic_ns() + COPY_NS + replica.space.state_bytes * COPY_NS_PER_BYTE
+                self._copy_due_ns = (
+                    self._clock.monotonic_ns() + BACKUP_COPY_NS + replica.space.state_bytes * BACKUP_COPY_NS_PER_BYTE
+                )
                 self._flusher.flush(replica, partial(self._on_flushed, held))
             elif self._clock.monotonic_ns() - held.requested_ns > CATCH_UP_NS:
                 self._fail(held, "its replica here lags behind the leader")
 
-    def _on_flushed(self, held: HeldCopy) -> None:
+    def _on_flushed(self, held: HeldBackupCopy) -> None:
         """Starts to copy the flushed state, if it includes `index_min`."""
         machine = held.replica.machine
         flushed = machine.write_back.flushed if machine is not None and self._registry.has_state(held.replica) else None
@@ -184,11 +193,11 @@ class BackupCopies:
             self._copying = None
             return
         held.taken_ns = self._clock.monotonic_ns()
-        held.replica.state.copies.begin_backup_copy(
+        held.replica.state.state_copies.begin_backup_copy(
             partial(self._on_copied, held, flushed.index), held.bytes_per_second
         )
 
-    def _on_copied(self, held: HeldCopy, index: int, outcome: BackupCopy | str) -> None:
+    def _on_copied(self, held: HeldBackupCopy, index: int, outcome: BackupCopy | str) -> None:
         """Keeps a finished copy if it is still wanted, and begins the next. A string `outcome` says why it failed."""
         self._copying = None
         if isinstance(outcome, str):
@@ -198,9 +207,9 @@ class BackupCopies:
             self._env.observer.event("backup_copy_taken", shard=held.replica.shard, index=index)
         else:
             outcome.close()
-        self._begin_next_copy()
+        self._begin_next_backup_copy()
 
-    def _fail(self, held: HeldCopy, reason: str) -> RaftCacheError:
+    def _fail(self, held: HeldBackupCopy, reason: str) -> RaftCacheError:
         """Marks a copy as failed, and frees its file. Returns the error that requests for it will get."""
         if isinstance(held.outcome, RaftCacheError):
             return held.outcome

@@ -1,14 +1,14 @@
 """Decides when a replica takes a checkpoint, and how far its log is compacted behind it.
 
-A checkpoint is a synced, pinned commit of the replica's database (`storage/state/store.py`). A newer one shortens the
+A checkpoint is a synced, retained commit of the replica's database (`storage/state/store.py`). A newer one shortens the
 log to replay at a restart, lets the log on disk shrink, and lets the database reuse the pages that the older one
-pinned.
+retained.
 
 Rules of this file:
-- a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one pins an eighth of the state's size.
+- a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one retains an eighth of the state's size.
   On a nearly full disk it is due sooner, while there is still space to flush the state. On a full disk it is due
   every few seconds, because the pages of deleted keys are reused only after one;
-- a node takes one checkpoint at a time, and never pauses between them: the pinned pages would grow meanwhile;
+- a node takes one checkpoint at a time, and never pauses between them: the retained pages would grow meanwhile;
 - a database is also synced between checkpoints, every few megabytes, because one large sync would stall the log;
 - the replicas of a group take their checkpoints at different times (`_urgency`), so that a majority has its disks free;
 - the log is compacted only below a *durable* checkpoint. `trailing_log_bytes` below it stay for followers that lag;
@@ -50,18 +50,18 @@ before they can be closed.
 """
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
-PINNED_DIVISOR = 8
-"""A checkpoint is due when the pages that the previous one pins reach the state's size divided by this."""
+RETAINED_DIVISOR = 8
+"""A checkpoint is due when the pages that the previous one retains reach the state's size divided by this."""
 FLUSH_BYTES_FACTOR = 32
 """How many times its own size flushing a memtable may add to the database's file. In a large state, a small record
 takes 256 bytes in memory and two new pages on disk.
 """
 FREE_SPACE_DIVISOR = 4
-"""The pinned pages and the unflushed writes of all replicas may take the free disk space divided by this. The rest is
+"""The retained pages and the unflushed writes of all replicas may take the free disk space divided by this. The rest is
 for what is written while their checkpoints run.
 """
 LOW_SPACE_BYTES_MIN = 4 << 20
-"""However full the disk is, pinned pages and unflushed writes below this size make no checkpoint due. A checkpoint
+"""However full the disk is, retained pages and unflushed writes below this size make no checkpoint due. A checkpoint
 writes up to a tenth of that for its own records.
 """
 
@@ -99,7 +99,7 @@ class Checkpointer:
         by then.
         """
         self._requested: dict[ReplicaId, None] = {}
-        """The replicas whose checkpoint is damaged or pins space on a full disk. They go before those merely due."""
+        """The replicas whose checkpoint is damaged or retains space on a full disk. They go before those merely due."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -113,9 +113,9 @@ class Checkpointer:
 
     def tick(self) -> None:
         """Compacts a log that exceeds its limit, and starts the next checkpoint and database sync if they are due."""
-        pinning = self._oldest_segment_owner()
-        if pinning is not None:
-            self._compact(pinning)
+        oldest_owner = self._oldest_segment_owner()
+        if oldest_owner is not None:
+            self._compact(oldest_owner)
         if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
             self._requested = {key: None for key in self._requested if key in self._replicas}
@@ -171,9 +171,9 @@ class Checkpointer:
             if newest < replica.log.unreadable <= replica.raft.applied:
                 # The effect of a damaged entry exists only in the live state.
                 return replica
-        pinning = self._oldest_segment_owner()
-        if pinning is not None and self._may_begin(pinning) and self._checkpoint_would_free_log(pinning):
-            return pinning
+        oldest_owner = self._oldest_segment_owner()
+        if oldest_owner is not None and self._may_begin(oldest_owner) and self._checkpoint_would_free_log(oldest_owner):
+            return oldest_owner
         space_bytes = self._env.disk_free() // (FREE_SPACE_DIVISOR * len(candidates)) if candidates else 0
         urgency = {replica: self._urgency(replica, space_bytes) for replica in candidates}
         due = [replica for replica in candidates if urgency[replica] >= 1]
@@ -189,7 +189,7 @@ class Checkpointer:
         machine, settings = replica.machine, self._settings
         assert machine is not None, f"replica {replica.replica_id} has no state"
         try:
-            pinned, state_bytes = replica.state.pinned_bytes(), replica.space.state_bytes
+            retained, state_bytes = replica.state.retained_bytes(), replica.space.state_bytes
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return 0
@@ -198,8 +198,8 @@ class Checkpointer:
         )
         return max(
             replica.checkpoint_log_bytes / min(settings.storage.log_bytes_per_checkpoint, self._log_share_bytes(2)),
-            pinned / max(settings.pinned_bytes_min, state_bytes // PINNED_DIVISOR),
-            (pinned + flush_bytes) / max(LOW_SPACE_BYTES_MIN, space_bytes),
+            retained / max(settings.retained_bytes_min, state_bytes // RETAINED_DIVISOR),
+            (retained + flush_bytes) / max(LOW_SPACE_BYTES_MIN, space_bytes),
             float(replica.state.wants_checkpoint()),
         ) / (1 - replica.replica_id % 3 / 8)
 
@@ -217,8 +217,8 @@ class Checkpointer:
         """Returns the replica that holds the oldest log segment, or None if the log is within its limit."""
         if not self._log_exceeds_limit():
             return None
-        pinning = self._wal.pinned_by()
-        return None if pinning is None else self._replicas.get(pinning)
+        oldest_owner = self._wal.retained_by()
+        return None if oldest_owner is None else self._replicas.get(oldest_owner)
 
     def _log_share_bytes(self, part: int) -> int:
         """Returns one replica's equal share of `log_bytes_max`, divided by `part`."""

@@ -44,7 +44,7 @@ because the records may have to come from the disk.
 """
 STATE_FULL_PERCENT = 90
 """Writes stop when a state takes this percentage of `storage.shard_bytes_max`. The rest is for accepted writes
-(`config.rules` checks that it suffices), for deletes, which also write pages, and for pages that a checkpoint pins.
+(`config.rules` checks that it suffices), for deletes, which also write pages, and for pages that a checkpoint retains.
 """
 STATE_RESUME_PERCENT = 85
 """Writes resume when a full state has shrunk below this percentage of `storage.shard_bytes_max` (hysteresis)."""
@@ -74,7 +74,7 @@ def _has_emptied_range(machine: StateMachine) -> bool:
     """Returns whether the memtable of `machine` has so many adjacent removed keys that it should be written early."""
     return (
         machine.write_back.unstored_removals >= REMOVED_KEYS_MAX
-        and machine.write_back.removed_together >= REMOVED_TOGETHER_MAX
+        and machine.write_back.tombstone_run_max >= REMOVED_TOGETHER_MAX
     )
 
 

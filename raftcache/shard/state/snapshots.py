@@ -264,7 +264,7 @@ class SnapshotTransfers:
                 f"snapshot {message.meta.index} of term {message.term} is old: this replica is at {replica.raft.commit}"
             )
         try:
-            file = replica.state.copies.begin_incoming(message.meta, size=size, digest=digest)
+            file = replica.state.state_copies.begin_incoming(message.meta, size=size, digest=digest)
         except RaftCacheError as error:
             self._note_failure(shard, "receive", error)
             raise
@@ -296,7 +296,7 @@ class SnapshotTransfers:
                 message = InstallSnapshot(message.to, raft.leader, raft.term, message.meta)
             self._on_messages(self._registry.node_of(message.from_) or self._registry.node, [(replica.shard, message)])
         if not raft.log.restoring:
-            replica.state.copies.discard_received(result)
+            replica.state.state_copies.discard_received(result)
         done(True)
 
 

@@ -1,6 +1,6 @@
 """Streams the changes of keys to watchers: in order, exactly once, and resumable on any node.
 
-    apply ──► WatchHistory ──pages──► ShardFeed ──► CursorCohort ──► WatchSink
+    apply ──► WatchHistory ──pages──► ShardFeed ──► CursorGroup ──► WatchSink
 
 - `hub`: opens and ends the watchers of a node, and schedules all work for them. Start here.
 - `watcher`: a watcher, its filter, and its cursor in each shard.

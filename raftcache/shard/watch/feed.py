@@ -1,12 +1,12 @@
 """Delivers the changes of one shard to this node's watchers.
 
-    local history, or another node's ──► page ──► the cohorts whose revision lies in it ──► sinks
+    local history, or another node's ──► page ──► the groups whose revision lies in it ──► sinks
 
 Rules of this file:
-- watchers have no queues. One whose sink is full leaves its cohort, and later catches up from the history;
-- a cohort's revision advances only when the whole page is delivered, and cursors join only between pages. So a position
+- watchers have no queues. One whose sink is full leaves its group, and later catches up from the history;
+- a group's revision advances only when the whole page is delivered, and cursors join only between pages. So a position
   never covers an event that its watcher did not get;
-- cohorts that reach the same revision merge. The newest and the oldest are served alternately, so that watchers that
+- groups that reach the same revision merge. The newest and the oldest are served alternately, so that watchers that
   are catching up and those that are caught up do not block each other;
 - the work is a generator that yields after each watcher. Watchers may end at any `yield`.
 """
@@ -19,12 +19,12 @@ from raftcache.errors import Compacted, RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.shard.watch.history import HistoryPage, WatchHistories, change_bytes
 from raftcache.shard.watch.history_fetch import HistoryFetcher
-from raftcache.shard.watch.watcher import CursorCohort, WatchCursor, Watcher, WatchEvents
+from raftcache.shard.watch.watcher import CursorGroup, WatchCursor, Watcher, WatchEvents
 from raftcache.statemachine.model.slots import SlotRanges
 
 FETCHES_MAX: Final = 4
 """The most pages of one shard that are being fetched from other nodes or wait for delivery: for the newest and the
-oldest cohort, and for those that just were.
+oldest group, and for those that just were.
 """
 WATCHER_COST: Final = 64
 """The cost of one message to one watcher. The unit of watch work is looking at one change, which takes some 2.5 us."""
@@ -52,7 +52,7 @@ class ShardFeed:
         self.is_closed = False
         """Whether the shard has refused a read because a split has closed it."""
         self.joining: list[WatchCursor] = []
-        """The cursors that join a cohort before the next page is delivered."""
+        """The cursors that join a group before the next page is delivered."""
         self.working = False
         self.newest_revision = 0
         """The highest revision that the shard is known to have reached."""
@@ -62,8 +62,8 @@ class ShardFeed:
         self._wake = wake
         self._caught_up_ns = clock.monotonic_ns()
         """The last time at which the feed's source of changes was known to have all committed writes."""
-        self._cohorts: dict[int, CursorCohort] = {}
-        """The cohorts, by the revision that they have reached."""
+        self._groups: dict[int, CursorGroup] = {}
+        """The groups, by the revision that they have reached."""
         self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
         """The pages requested from other nodes, by the revision that they follow: the page, an error, or None while the
         request is in flight, or is to be repeated.
@@ -78,7 +78,7 @@ class ShardFeed:
         if self._histories.current(self.shard) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
             self._fetcher.request_commit_push(self.shard)
-        elif not (self._cohorts or self.working or self.is_closed):
+        elif not (self._groups or self.working or self.is_closed):
             # All its watchers are starting or paused, so the feed has fetched nothing and cannot be behind.
             self._caught_up_ns = now_ns
         while self._failed:
@@ -94,19 +94,19 @@ class ShardFeed:
             while self.joining:
                 cursor = self.joining.pop()
                 if not (cursor.watcher.ended or cursor.is_replaced):
-                    self._cohorts.setdefault(cursor.revision, CursorCohort(cursor.revision)).add(cursor)
+                    self._groups.setdefault(cursor.revision, CursorGroup(cursor.revision)).add(cursor)
                 yield 1
-            self._cohorts = {revision: cohort for revision, cohort in self._cohorts.items() if cohort.size}
+            self._groups = {revision: group for revision, group in self._groups.items() if group.size}
             found = self._ready_pages()
             if not found:
                 self.working = False
                 return
             for after, page in found.items():
                 if isinstance(page, HistoryPage):
-                    for part in page.split():
+                    for part in page.parts():
                         yield from self._deliver(part)
-                elif after in self._cohorts:
-                    for cursor in self._cohorts[after].cursors():
+                elif after in self._groups:
+                    for cursor in self._groups[after].cursors():
                         if not cursor.is_replaced:
                             end(cursor.watcher, page)
                         yield WATCHER_COST
@@ -117,7 +117,7 @@ class ShardFeed:
         history = self._histories.current(self.shard)
         if history is not None:
             self.newest_revision = max(self.newest_revision, history.revision)
-        behind = [revision for revision in self._cohorts if history is None or revision < history.revision]
+        behind = [revision for revision in self._groups if history is None or revision < history.revision]
         for after in sorted({max(behind), min(behind)}) if behind else []:
             if history is not None and after >= history.floor:
                 found[after] = history.page(after)
@@ -147,28 +147,30 @@ class ShardFeed:
         self._fetcher.fetch(self.shard, self.ranges, after, done)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
-        """Sends `page` to the cohorts whose revision lies in it, and advances them to its end."""
-        for revision in [revision for revision in self._cohorts if page.after <= revision < page.through]:
-            cohort = self._cohorts.pop(revision)
-            for groups, changes in cohort.group_by_prefix(page.changes):
-                for group in groups:
-                    events = WatchEvents(self.shard, [change for change in changes if group.selection.matches(change)])
+        """Sends `page` to the groups whose revision lies in it, and advances them to its end."""
+        for revision in [revision for revision in self._groups if page.after <= revision < page.through]:
+            group = self._groups.pop(revision)
+            for filter_groups, changes in group.changes_by_prefix(page.changes):
+                for filter_group in filter_groups:
+                    events = WatchEvents(
+                        self.shard, [change for change in changes if filter_group.selection.matches(change)]
+                    )
                     yield len(changes)
                     # Each watcher gets a copy of the events. A KiB costs about as much as looking at a change.
                     cost = WATCHER_COST + (sum([change_bytes(change) for change in events.changes]) >> 10)
-                    for cursor in list(group.cursors) if events.changes else []:
-                        if cursor.cohort is cohort:
+                    for cursor in list(filter_group.cursors) if events.changes else []:
+                        if cursor.group is group:
                             self._send_events(cursor, cursor.after_start(events), page.through)
                             yield cost
-            cohort.revision = page.through
-            self._merge(cohort)
+            group.revision = page.through
+            self._merge(group)
             yield WATCHER_COST + len(page.changes)
 
     def _send_events(self, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
         """Sends `events` and advances `cursor` to `through`, or pauses the cursor if its sink is full."""
         watcher = cursor.watcher
         if not watcher.sink.accepts_events():
-            cursor.leave_cohort()
+            cursor.leave_group()
             if not watcher.paused:
                 watcher.paused_ns = self._clock.monotonic_ns()
             watcher.paused.append(cursor)
@@ -176,12 +178,12 @@ class ShardFeed:
             cursor.revision = through
             watcher.sink.changed(events, watcher.position())
 
-    def _merge(self, cohort: CursorCohort) -> None:
-        """Stores a cohort under its new revision, and merges it with one that is there already."""
-        other = self._cohorts.get(cohort.revision)
+    def _merge(self, group: CursorGroup) -> None:
+        """Stores a group under its new revision, and merges it with one that is there already."""
+        other = self._groups.get(group.revision)
         if other is not None:
-            if other.size > cohort.size:
-                cohort, other = other, cohort
+            if other.size > group.size:
+                group, other = other, group
             for cursor in other.cursors():
-                cohort.add(cursor)
-        self._cohorts[cohort.revision] = cohort
+                group.add(cursor)
+        self._groups[group.revision] = group

@@ -48,7 +48,7 @@ class HistoryPage:
     through: int
     changes: list[Change]
 
-    def split(self) -> list["HistoryPage"]:
+    def parts(self) -> list["HistoryPage"]:
         """Returns the page split into consecutive pages of about `PAGE_BYTES`, without splitting a revision."""
         parts, size = [HistoryPage(self.after, self.through, [])], 0
         for change in self.changes:

@@ -174,7 +174,7 @@ class WatchHub:
     def _detach(self, cursor: WatchCursor) -> ShardFeed:
         """Removes `cursor` from its feed, and returns the feed. A feed without watchers is dropped."""
         feed = self._feeds[cursor.shard]
-        cursor.leave_cohort()
+        cursor.leave_group()
         feed.unconfirmed.pop(cursor, None)
         del feed.watchers[cursor.watcher]
         if not feed.watchers:
@@ -266,7 +266,7 @@ class WatchHub:
         watcher.sink.created(watcher.position())
 
     def _join(self, cursor: WatchCursor) -> None:
-        """Schedules a new or paused cursor to join a cohort of its feed."""
+        """Schedules a new or paused cursor to join a group of its feed."""
         feed = self._feeds[cursor.shard]
         feed.joining.append(cursor)
         self._wake(feed)

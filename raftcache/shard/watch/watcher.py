@@ -1,8 +1,8 @@
 """A watcher: which changes it wants, and how far it has been served.
 
-    Watcher ── one WatchCursor per shard ──► CursorCohort: all cursors of a shard that are at the same revision
+    Watcher ── one WatchCursor per shard ──► CursorGroup: all cursors of a shard that are at the same revision
 
-A cohort advances as a whole. So a change costs nothing for the watchers that it does not concern, and watchers with
+A group advances as a whole. So a change costs nothing for the watchers that it does not concern, and watchers with
 equal filters share one list of events, which is encoded once.
 """
 
@@ -146,8 +146,8 @@ class WatchCursor:
         self.from_now = from_now
         self.start_max = max([start for _, _, start in spans])
         self.revision = min([start for _, _, start in spans])
-        """The revision up to which the cursor has been served, unless its cohort is further."""
-        self.cohort: CursorCohort | None = None
+        """The revision up to which the cursor has been served, unless its group is further."""
+        self.group: CursorGroup | None = None
         self.is_confirmed = False
         """Whether the cursor no longer waits for the read of the shard's current revision with which a watch starts."""
         self.is_replaced = False
@@ -155,7 +155,7 @@ class WatchCursor:
 
     def current_revision(self) -> int:
         """Returns the revision of the shard up to which this cursor's watcher has been sent all changes."""
-        return self.revision if self.cohort is None else max(self.revision, self.cohort.revision)
+        return self.revision if self.group is None else max(self.revision, self.group.revision)
 
     def served_spans(self) -> list[RevisionSpan]:
         """Returns the cursor's slot ranges, each with the revision up to which its watcher has been sent all changes."""
@@ -174,22 +174,22 @@ class WatchCursor:
         ]
         return WatchEvents(events.shard, changes)
 
-    def leave_cohort(self) -> None:
-        """Takes the cursor out of its cohort, so that it stays at its current revision."""
-        if self.cohort is not None:
+    def leave_group(self) -> None:
+        """Takes the cursor out of its group, so that it stays at its current revision."""
+        if self.group is not None:
             self.revision = self.current_revision()
-            self.cohort.remove(self)
+            self.group.remove(self)
 
 
 class FilterGroup:
-    """The cursors of one cohort that have the same filter, and so share one list of events."""
+    """The cursors of one group that have the same filter, and so share one list of events."""
 
     def __init__(self, selection: WatchFilter) -> None:
         self.selection = selection
         self.cursors: dict[WatchCursor, None] = {}
 
 
-class CursorCohort:
+class CursorGroup:
     """All watch cursors of one shard that have been served up to the same revision. They advance together, and are
     indexed by key prefix, so that a change quickly finds the cursors that it concerns.
     """
@@ -199,34 +199,39 @@ class CursorCohort:
         self.size = 0
         self._by_prefix: dict[bytes, dict[WatchFilter, FilterGroup]] = {}
         self._prefix_lengths: list[int] = []
-        """The lengths of all prefixes that the cohort has ever had. A changed key is looked up once for each."""
+        """The lengths of all prefixes that the group has ever had. A changed key is looked up once for each."""
 
     def add(self, cursor: WatchCursor) -> None:
-        """Adds a cursor, which must have been served up to the cohort's revision."""
+        """Adds a cursor, which must have been served up to the group's revision."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         self._by_prefix.setdefault(prefix, {}).setdefault(selection, FilterGroup(selection)).cursors[cursor] = None
         if len(prefix) not in self._prefix_lengths:
             self._prefix_lengths.append(len(prefix))
-        cursor.cohort = self
+        cursor.group = self
         self.size += 1
 
     def remove(self, cursor: WatchCursor) -> None:
-        """Removes a cursor. `WatchCursor.leave_cohort` also saves its revision."""
+        """Removes a cursor. `WatchCursor.leave_group` also saves its revision."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
-        groups = self._by_prefix[prefix]
-        del groups[selection].cursors[cursor]
-        if not groups[selection].cursors:
-            del groups[selection]
-        if not groups:
+        filter_groups = self._by_prefix[prefix]
+        del filter_groups[selection].cursors[cursor]
+        if not filter_groups[selection].cursors:
+            del filter_groups[selection]
+        if not filter_groups:
             del self._by_prefix[prefix]
-        cursor.cohort = None
+        cursor.group = None
         self.size -= 1
 
     def cursors(self) -> list[WatchCursor]:
-        return [cursor for found in self._by_prefix.values() for group in found.values() for cursor in group.cursors]
+        return [
+            cursor
+            for found in self._by_prefix.values()
+            for filter_group in found.values()
+            for cursor in filter_group.cursors
+        ]
 
-    def group_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
-        """Returns, for each watched prefix with changes after the cohort's revision, its groups and those changes."""
+    def changes_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
+        """Returns, for each watched prefix with changes after the group's revision, its filter groups and those changes."""
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
             if change.revision > self.revision:

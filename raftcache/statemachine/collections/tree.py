@@ -40,7 +40,7 @@ BOUND_BYTES_MAX: Final = 128
 told apart by reading the children, so that very long members cannot make branches large.
 """
 
-_SPLIT_CHILDREN_MIN: Final = 4
+_DIVIDE_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that the depth of a tree stays logarithmic with any bounds."""
 
 REMOVED_AT_ONCE_MAX: Final = 2048
@@ -58,8 +58,8 @@ Chunk = tuple[list[bytes], list[bytes]]
 """The keys and the values of consecutive items of a tree, as two lists of equal length."""
 
 
-class _Place:
-    """The place of one item in a tree, or where it would be inserted. It is valid until the tree changes."""
+class _ItemPosition:
+    """The position of one item in a tree, or where it would be inserted. It is valid until the tree changes."""
 
     def __init__(self, path: list[int], leaf: Leaf, at: int) -> None:
         self.path = path
@@ -69,7 +69,7 @@ class _Place:
         """The position in `leaf`."""
 
     def has_key(self, key: bytes) -> bool:
-        """Returns whether there is an item at this place, and its key is `key`."""
+        """Returns whether there is an item at this position, and its key is `key`."""
         return self.at < len(self.leaf.keys) and self.leaf.keys[self.at] == key
 
 
@@ -103,38 +103,38 @@ class CountedTree:
 
     def get(self, key: bytes) -> bytes | None:
         """Returns the value of the item with this key, or None if there is none."""
-        place = self._find_key(key)
-        return place.leaf.values[place.at] if place.has_key(key) else None
+        position = self._find_key(key)
+        return position.leaf.values[position.at] if position.has_key(key) else None
 
     def rank(self, key: bytes) -> int:
         """Returns the number of items whose keys are less than `key`."""
-        place, node = self._find_key(key), self._top
-        rank = place.at
-        for at in place.path:
+        position, node = self._find_key(key), self._top
+        rank = position.at
+        for at in position.path:
             assert isinstance(node, Branch), "a path is longer than the tree is deep"
             rank += sum(node.counts[:at])
-            node = node.children[at] or place.leaf
+            node = node.children[at] or position.leaf
         return rank
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         """Stores `value` under `key`, and returns the value that it replaces, or None if the key is new."""
-        place = self._find_key(key)
-        if place.has_key(key):
-            return self._overwrite(place, value)
-        self._insert(place, key, value)
+        position = self._find_key(key)
+        if position.has_key(key):
+            return self._overwrite(position, value)
+        self._insert(position, key, value)
         return None
 
     def remove(self, key: bytes) -> bytes | None:
         """Removes the item with this key, and returns its value, or None if there is none."""
-        place = self._find_key(key)
-        return self._remove(place)[1] if place.has_key(key) else None
+        position = self._find_key(key)
+        return self._remove(position)[1] if position.has_key(key) else None
 
     # --- By rank ------------------------------------------------------------------------------------------------------
 
     def item_at(self, rank: int) -> Item:
         """Returns the key and the value of the item at position `rank`, which must be in `[0, count)`."""
-        place = self._find_rank(rank)
-        return place.leaf.keys[place.at], place.leaf.values[place.at]
+        position = self._find_rank(rank)
+        return position.leaf.keys[position.at], position.leaf.values[position.at]
 
     def insert_at(self, rank: int, key: bytes, value: bytes) -> None:
         """Inserts an item so that it gets the position `rank`, which must be in `[0, count]`. In a sorted tree, use it
@@ -176,14 +176,14 @@ class CountedTree:
         `reverse` they come from the last to the first. The tree must not change meanwhile.
         """
         while lo < hi:
-            place = self._find_rank(hi - 1 if reverse else lo)
+            position = self._find_rank(hi - 1 if reverse else lo)
             if reverse:
-                first, end = max(0, place.at + 1 - (hi - lo)), place.at + 1
+                first, end = max(0, position.at + 1 - (hi - lo)), position.at + 1
                 hi -= end - first
             else:
-                first, end = place.at, min(len(place.leaf.keys), place.at + hi - lo)
+                first, end = position.at, min(len(position.leaf.keys), position.at + hi - lo)
                 lo += end - first
-            keys, values = place.leaf.keys[first:end], place.leaf.values[first:end]
+            keys, values = position.leaf.keys[first:end], position.leaf.values[first:end]
             if reverse:
                 keys.reverse()
                 values.reverse()
@@ -198,12 +198,12 @@ class CountedTree:
         """Moves the items of a tree that has no pages to as many pages as they need, and at least to one."""
         if self.only_leaf() is not None:
             self._add_level(0)
-            while self._top.size > self._pager.page_bytes and len(self._top.keys) >= _SPLIT_CHILDREN_MIN:
+            while self._top.size > self._pager.page_bytes and len(self._top.keys) >= _DIVIDE_CHILDREN_MIN:
                 self._add_level(0)
 
     # --- Finding ------------------------------------------------------------------------------------------------------
 
-    def _find_key(self, key: bytes) -> _Place:
+    def _find_key(self, key: bytes) -> _ItemPosition:
         """Returns the place of the item with this key, or the place at which that item belongs."""
         node = self._top
         path: list[int] = []
@@ -214,7 +214,7 @@ class CountedTree:
             path.append(at)
             node = self._child(node, at)
         assert isinstance(node, Leaf), type(node)
-        return _Place(path, node, bisect_left(node.keys, key))
+        return _ItemPosition(path, node, bisect_left(node.keys, key))
 
     def _child_by_first_keys(self, branch: Branch, last: int, key: bytes) -> int:
         """Returns the position of the child of `branch` to which `key` belongs, by reading the children's first keys.
@@ -233,7 +233,7 @@ class CountedTree:
                 last = middle - 1
         return first
 
-    def _find_rank(self, rank: int) -> _Place:
+    def _find_rank(self, rank: int) -> _ItemPosition:
         """Returns the place of the item at position `rank`, or the place behind the last item if `rank` is `count`."""
         assert 0 <= rank <= self.count, f"position {rank} of {self.count} items"
         node, count = self._top, self.count
@@ -254,7 +254,7 @@ class CountedTree:
             path.append(at)
             node, count = self._child(node, at), counts[at]
         assert isinstance(node, Leaf), type(node)
-        return _Place(path, node, rank)
+        return _ItemPosition(path, node, rank)
 
     def _child(self, branch: Branch, at: int) -> TreeNode:
         """Returns the child of `branch` at position `at`, and reads its page unless it is in memory.
@@ -284,49 +284,50 @@ class CountedTree:
 
     # --- Changing -----------------------------------------------------------------------------------------------------
 
-    def _insert(self, place: _Place, key: bytes, value: bytes) -> None:
+    def _insert(self, position: _ItemPosition, key: bytes, value: bytes) -> None:
         size = ITEM_OVERHEAD_BYTES + len(key) + len(value)
         self._pager.source.count_added_bytes(size)
-        branches, leaf = self._own_path(place, 1)
-        leaf.keys.insert(place.at, key)
-        leaf.values.insert(place.at, value)
+        branches, leaf = self._own_path(position, 1)
+        leaf.keys.insert(position.at, key)
+        leaf.values.insert(position.at, value)
         leaf.size += size
         if leaf.size > self._pager.page_bytes:
-            self._rebalance(branches, place.path, _edge_of(branches, place.path, place.at, len(leaf.keys)))
+            self._rebalance(branches, position.path, _edge_of(branches, position.path, position.at, len(leaf.keys)))
 
-    def _overwrite(self, place: _Place, value: bytes) -> bytes:
-        """Replaces the value of the item at `place`, and returns the old value."""
-        old = place.leaf.values[place.at]
+    def _overwrite(self, position: _ItemPosition, value: bytes) -> bytes:
+        """Replaces the value of the item at `position`, and returns the old value."""
+        old = position.leaf.values[position.at]
         if old != value:
             self._pager.source.count_added_bytes(len(value))
-            branches, leaf = self._own_path(place, 0)
-            leaf.values[place.at] = value
+            branches, leaf = self._own_path(position, 0)
+            leaf.values[position.at] = value
             leaf.size += len(value) - len(old)
             if len(value) != len(old):
-                self._rebalance(branches, place.path, 0)
+                self._rebalance(branches, position.path, 0)
         return old
 
-    def _remove(self, place: _Place) -> Item:
-        """Removes the item at `place`, and returns its key and value."""
-        branches, leaf = self._own_path(place, -1)
-        key, value = leaf.keys.pop(place.at), leaf.values.pop(place.at)
+    def _remove(self, position: _ItemPosition) -> Item:
+        """Removes the item at `position`, and returns its key and value."""
+        branches, leaf = self._own_path(position, -1)
+        key, value = leaf.keys.pop(position.at), leaf.values.pop(position.at)
         leaf.size -= ITEM_OVERHEAD_BYTES + len(key) + len(value)
         # A leaf from which a queue is popped is not merged, because it will soon be empty.
         if not leaf.keys or (
-            4 * leaf.size < self._pager.page_bytes and not _edge_of(branches, place.path, place.at, len(leaf.keys) + 1)
+            4 * leaf.size < self._pager.page_bytes
+            and not _edge_of(branches, position.path, position.at, len(leaf.keys) + 1)
         ):
-            self._rebalance(branches, place.path, 0)
+            self._rebalance(branches, position.path, 0)
         return key, value
 
-    def _own_path(self, place: _Place, added: int) -> tuple[list[Branch], Leaf]:
-        """Makes the nodes from the top down to `place` owned, adds `added` to their item counts, and returns them."""
+    def _own_path(self, position: _ItemPosition, added: int) -> tuple[list[Branch], Leaf]:
+        """Makes the nodes from the top down to `position` owned, adds `added` to their item counts, and returns them."""
         node = self._top = self._owned(self._top)
         branches: list[Branch] = []
-        for at in place.path:
+        for at in position.path:
             assert isinstance(node, Branch), "a path is longer than the tree is deep"
             branches.append(node)
             node.counts[at] += added
-            child = node.children[at] = self._owned(node.children[at] or place.leaf)
+            child = node.children[at] = self._owned(node.children[at] or position.leaf)
             node = child
         assert isinstance(node, Leaf), type(node)
         self.count += added
@@ -396,7 +397,7 @@ class CountedTree:
             if not branch.counts[at]:
                 self._free_below(branch, at)
                 branch.remove(at, at + 1)
-            elif not self._maybe_split(branch, at, edge) and not edge:
+            elif not self._maybe_divide(branch, at, edge) and not edge:
                 self._maybe_merge(branch, at)
             if depth and len(branch.keys) == children:
                 break
@@ -406,7 +407,7 @@ class CountedTree:
         """Adds a level above a top node that is too large, and removes those levels that have only one small child."""
         pager = self._pager
         while self._top.size > pager.page_bytes and (
-            isinstance(self._top, Leaf) or len(self._top.keys) >= _SPLIT_CHILDREN_MIN
+            isinstance(self._top, Leaf) or len(self._top.keys) >= _DIVIDE_CHILDREN_MIN
         ):
             self._add_level(edge)
         top = self._top
@@ -422,9 +423,9 @@ class CountedTree:
         above = self._top = Branch(top.level + 1 if isinstance(top, Branch) else 1, [[], [], [], []], [], top.owner)
         above.insert(0, b"", top)
         self._pager.source.count_changed_page()
-        self._maybe_split(above, 0, edge)
+        self._maybe_divide(above, 0, edge)
 
-    def _maybe_split(self, branch: Branch, at: int, edge: int) -> bool:
+    def _maybe_divide(self, branch: Branch, at: int, edge: int) -> bool:
         """Splits the child at position `at` until each part fits into a page or cannot be split, and returns whether it
         did. `branch` and the child must be owned.
 
@@ -433,7 +434,7 @@ class CountedTree:
         left = branch.children[at]
         assert left is not None, "a changed child is in memory"
         length = len(left.keys)
-        if left.size <= self._pager.page_bytes or length < (2 if isinstance(left, Leaf) else _SPLIT_CHILDREN_MIN):
+        if left.size <= self._pager.page_bytes or length < (2 if isinstance(left, Leaf) else _DIVIDE_CHILDREN_MIN):
             return False
         right = left.cut(length // 2 if not edge else 1 if edge < 0 else length - 1)
         self._pager.source.count_changed_page()
@@ -447,8 +448,8 @@ class CountedTree:
             bound = bound[: 1 + common_prefix_bytes(left.keys[-1][: BOUND_BYTES_MAX - 1], bound)]
         branch.insert(at + 1, bound, right)
         branch.counts[at] -= branch.counts[at + 1]
-        self._maybe_split(branch, at + 1, 0)
-        self._maybe_split(branch, at, 0)
+        self._maybe_divide(branch, at + 1, 0)
+        self._maybe_divide(branch, at, 0)
         return True
 
     def _maybe_merge(self, branch: Branch, at: int) -> None:

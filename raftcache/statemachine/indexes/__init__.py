@@ -7,7 +7,7 @@
 - `eviction_policy`: the LRU and S3-FIFO orders, from which the leader picks keys to evict.
 - `key_queues`: the linked lists under the eviction policies.
 - `ghost_queue`: S3-FIFO's memory of the keys that it has evicted lately.
-- `copy_tracker`: the records that a split has yet to copy.
+- `split_copy_tracker`: the records that a split has yet to copy.
 - `slot_index`: the keys in slot order, for the numeric cursors of Redis' SCAN.
 - `scored_keys`: the sorted set under the expiry index and the slot index.
 - `packed_keys`: many keys in one `bytes` object, which keeps these indexes small.

@@ -26,7 +26,7 @@ from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
 """The number of queues for the keys that are backfilled by age. The ages within one queue differ by a fifth."""
-COPIED: Final = AGES
+FROM_PEER: Final = AGES
 """The number of LRU's queue for the keys that are backfilled from another replica's order."""
 CHOSEN: Final = AGES + 1
 """The number of S3-FIFO's queue for the keys that it has chosen as victims, and that are not evicted yet."""
@@ -89,12 +89,12 @@ class EvictionPolicy:
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
     def score(self, key: bytes) -> int:
-        """Returns what `add_copied` on another replica needs to know of a tracked key, beside its position."""
+        """Returns what `add_from_peer` on another replica needs to know of a tracked key, beside its position."""
         return 0
 
-    def add_copied(self, key: bytes, score: int) -> None:
+    def add_from_peer(self, key: bytes, score: int) -> None:
         """Backfills the next key of another replica's eviction order, so that a new policy need not start cold."""
-        self._backfill(key, COPIED)
+        self._backfill(key, FROM_PEER)
 
     def _backfill(self, key: bytes, queue: int) -> None:
         """Adds a key that is older than this policy to `queue`, unless the policy tracks it already."""
@@ -194,7 +194,7 @@ class S3FifoPolicy(EvictionPolicy):
         handle = self.queues.handle_of(key)
         return max(0, self.queues.queue_of(handle) - CHOSEN) << _QUEUE_SHIFT | self.queues.marks[handle]
 
-    def add_copied(self, key: bytes, score: int) -> None:
+    def add_from_peer(self, key: bytes, score: int) -> None:
         """Backfills a key by its `score`. One that is tracked already keeps the better queue and the higher count."""
         queues, queue = self.queues, min(MAIN, CHOSEN + (max(0, score) >> _QUEUE_SHIFT))
         self._backfill(key, queue)

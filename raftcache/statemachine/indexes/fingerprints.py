@@ -60,7 +60,7 @@ class Fingerprints:
 
         All keys without a fingerprint yet count as one block.
         """
-        self.removed_together = 0
+        self.tombstone_run_max = 0
         """The highest count in `_removed`. It tells an emptied range of keys from scattered removals."""
 
     def __len__(self) -> int:
@@ -146,12 +146,12 @@ class Fingerprints:
 
     def forget_removals(self) -> None:
         """Resets the counts of removed keys. Call it when the write-back of their tombstones begins."""
-        self._removed, self.removed_together = {}, 0
+        self._removed, self.tombstone_run_max = {}, 0
 
     def _count_removed(self, start: bytes, count: int) -> None:
         """Adds `count` to the keys removed from the block that begins at `start`."""
         total = self._removed[start] = self._removed.get(start, 0) + count
-        self.removed_together = max(self.removed_together, total)
+        self.tombstone_run_max = max(self.tombstone_run_max, total)
 
     def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes:
         """Returns a nearly uniformly chosen stored key in `[lo, hi)`, or `lo` if it finds none.

@@ -182,10 +182,10 @@ class KeyQueues:
             self._pages.append(_EMPTY_PAGE)
         if len(self._buckets) > self._bucket_mask:
             self._bucket_mask = 2 * self._bucket_mask + 1
-        split = len(self._buckets) & (self._bucket_mask >> 1)
+        bucket = len(self._buckets) & (self._bucket_mask >> 1)
         self._buckets.append(NO_HANDLE)
-        handle = self._buckets[split]
-        self._buckets[split] = NO_HANDLE
+        handle = self._buckets[bucket]
+        self._buckets[bucket] = NO_HANDLE
         while handle != NO_HANDLE:
             following = self._next[handle]
             self._add_to_bucket(handle)

@@ -57,7 +57,7 @@ def page_record_key(prefix: bytes, number: int) -> bytes:
     return prefix + number.to_bytes(_NUMBER_BYTES, "big")
 
 
-def split_page_key(key: bytes) -> tuple[bytes, int]:
+def parse_page_key(key: bytes) -> tuple[bytes, int]:
     """Splits the key of a page or a garbage record into its `page_prefix` and its page number."""
     return key[:-_NUMBER_BYTES], int.from_bytes(key[-_NUMBER_BYTES:], "big")
 

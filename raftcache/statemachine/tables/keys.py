@@ -22,12 +22,12 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
     PAGES,
@@ -156,7 +156,7 @@ class KeyTable:
         """The lower bound of the wall-clock time that the entry being applied states, in milliseconds since 1970."""
         self.ahead_ms = 0
         """During a read, the reader's estimate of how far shard time is past `clock_ms`. It is 0 during apply."""
-        self.hid_early = False
+        self.read_hid_expired_key = False
         """Whether the current read has hidden a key that is expired only because of `ahead_ms`."""
         self.changed_locks: dict[bytes, None] = {}
         """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
@@ -184,7 +184,7 @@ class KeyTable:
         """The ids of the collections that the current command writes. Such a collection keeps its pages when its old
         key is removed, as in a RENAME.
         """
-        self.copy_tracker: CopyTracker | None = None
+        self.split_copy_tracker: SplitCopyTracker | None = None
         """The tracker of changed records while this node copies them for a split, or None."""
 
     def set_owned_slots(self, ranges: SlotRanges) -> None:
@@ -250,7 +250,7 @@ class KeyTable:
         """Returns whether a key with this expiry, in shard time, is expired for the current read or command."""
         passed = expiry_ms <= self.clock_ms + self.ahead_ms
         if passed and expiry_ms > self.clock_ms:
-            self.hid_early = True
+            self.read_hid_expired_key = True
         return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
@@ -626,8 +626,8 @@ class KeyTable:
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
-        if self.copy_tracker is not None:
-            self.copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
+        if self.split_copy_tracker is not None:
+            self.split_copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
         self.records.set(record_key, new, old)
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:

@@ -17,7 +17,7 @@ from raftcache.statemachine.model.collection_records import (
     decode_ranges,
     encode_ranges,
     page_record_key,
-    split_page_key,
+    parse_page_key,
 )
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
@@ -78,7 +78,7 @@ class PageDeleter:
         garbage = table.stored(garbage_key, GARBAGE)
         if garbage is None:
             return
-        prefix = split_page_key(garbage_key)[0]
+        prefix = parse_page_key(garbage_key)[0]
         left: list[PageRange] = []
         for lo, hi in decode_ranges(garbage.value):
             reached = lo if self.is_exhausted() else self._delete_range(prefix, lo, hi)
@@ -97,7 +97,7 @@ class PageDeleter:
         for record_key in found:
             self._delete(record_key[DATA_PREFIX_BYTES:])
             if self.is_exhausted():
-                return split_page_key(record_key)[1] + 1
+                return parse_page_key(record_key)[1] + 1
         return hi
 
     def _delete(self, key: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The format of a client session's stored record. Replicas hash these bytes, so a test pins them."""
+"""The format of a client session's stored record. Replicas hash these bytes, so a test checks them."""
 
 from typing import Final
 

@@ -46,7 +46,7 @@ def write_mirrored(files: SmallFiles, path: str, document: object) -> None:
         files.write(copy, data)
 
 
-def read_copies(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
+def read_mirrors(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
     """Reads the file at `path` and its mirror copy as `document_type`.
 
     Returns the content of the intact copies, the main file's first, and the paths of the damaged ones. Both lists are
@@ -68,7 +68,7 @@ def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple
 
     Raises: `Corruption` if a copy is damaged and none is intact; `OSError`.
     """
-    intact, damaged = read_copies(disk, path, document_type)
+    intact, damaged = read_mirrors(disk, path, document_type)
     if damaged and not intact:
         raise Corruption(
             f"{path} is damaged, and has no intact mirror: this node must be replaced (see `raftcache help membership`)",

@@ -213,7 +213,7 @@ class CommitReader:
     def pages_freed_after(self, commit: int) -> int:
         """Returns how many pages the commits after the one with the id `commit` have put on the free list.
 
-        That commit must be pinned, or LMDB may have reused those pages.
+        That commit must be retained, or LMDB may have reused those pages.
         """
         leaves = self._leaves(self.meta.free_list, (commit + 1).to_bytes(8, "big"), None, None)
         return sum([len(value) // 8 - 1 for records in leaves for _, value in records])

@@ -5,9 +5,9 @@ Rules of this file:
   not. A separate thread would be a hundred times slower beside a busy loop, because py-lmdb releases the GIL on every
   put.
 - `flush` commits the transaction **without a sync**. After a power cut, only a commit that was synced and has been
-  pinned ever since is intact. `storage/state/store.py` keeps one such commit as the checkpoint.
-- **Closing the environment loses its pins.** So it is suspended (`open_envs.py`), or reopened with a larger map, only
-  while no commit but the last one is pinned. Reopening pins that commit again before any write.
+  retained ever since is intact. `storage/state/store.py` keeps one such commit as the checkpoint.
+- **Closing the environment releases its retained commits.** So it is suspended (`open_envs.py`), or reopened with a larger map, only
+  while no commit but the last one is retained. Reopening retains that commit again before any write.
 - WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file.
 - No `lmdb.Error` leaves this file. Any error may have rolled acknowledged writes back to the last flush, so each
   becomes `StateLost`.
@@ -50,7 +50,7 @@ The LMDB versions cannot read each other's files, and `pages.py` knows only this
 
 MAP_SIZE_FACTOR = 4
 """The size of LMDB's memory map, as a multiple of the size that the file has when it is opened. The environment is
-reopened when its map is half full, which leaves the other half for the pages that a long copy pins.
+reopened when its map is half full, which leaves the other half for the pages that a long copy retains.
 """
 
 MAP_BYTES_FLOOR = 256 << 20
@@ -115,8 +115,8 @@ class LmdbRecords:
         self._used = True
         """Whether the environment was used since the last `suspend_if_idle`."""
         self.wants_to_close = False
-        """Whether the environment is idle and should be suspended, but has commits after its pinned one."""
-        self._pins: list[LmdbPin] = []
+        """Whether the environment is idle and should be suspended, but has commits after its retained one."""
+        self._retained_commits: list[LmdbRetainedCommit] = []
         self._suspended: _Suspended | None = None
         self._map_bytes = 0
         self._open()
@@ -177,8 +177,8 @@ class LmdbRecords:
                 # LMDB makes an empty environment where the file is gone, and trusts the id in a damaged meta page.
                 if commit != suspended.commit:
                     raise Corruption(f"it is at commit {commit}, not {suspended.commit}")
-                for pin in self._pins:
-                    pin.attach(self._environment)
+                for retained in self._retained_commits:
+                    retained.attach(self._environment)
                 self._suspended = None
                 return
             except (Corruption, lmdb.Error) as error:
@@ -194,7 +194,7 @@ class LmdbRecords:
         return self._suspended is not None
 
     def suspend(self) -> None:
-        """Closes the environment's files until its next use, unless a commit is being read or an older one is pinned.
+        """Closes the environment's files until its next use, unless a commit is being read or an older one is retained.
 
         It never raises; an error surfaces at that use.
         """
@@ -205,7 +205,7 @@ class LmdbRecords:
             self.flush()
             self._used = used
             commit = self._last_commit()
-            if any(pin.commit != commit for pin in self._pins):
+            if any(retained.commit != commit for retained in self._retained_commits):
                 return
             self.replaced_bytes()
             self._suspended = _Suspended(commit, self.live_bytes(), self.used_bytes())
@@ -214,8 +214,8 @@ class LmdbRecords:
         self._environment.close()
 
     def _is_being_read(self) -> bool:
-        """Returns whether anybody besides the owner of the checkpoint holds a pin, for example to copy that commit."""
-        return sum([pin.holders for pin in self._pins]) > 1
+        """Returns whether anybody besides the owner of the checkpoint retains a commit, for example to copy that commit."""
+        return sum([retained.holders for retained in self._retained_commits]) > 1
 
     def _last_commit(self) -> int:
         """Returns the id of the environment's last commit. Raises: `StateLost`."""
@@ -287,7 +287,7 @@ class LmdbRecords:
         except lmdb.Error as error:
             self._fail("flush", error)
 
-    def pin(self) -> LmdbPin:
+    def retain_commit(self) -> LmdbRetainedCommit:
         """Keeps LMDB from reusing the pages of the last commit until the result is released.
 
         Raises: `StateLost`; `OSError` if the file cannot be opened to read the commit's meta page.
@@ -295,20 +295,20 @@ class LmdbRecords:
         self._use()
         descriptor = os.open(self.directory / DATA_FILE, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            pin = LmdbPin(self, self._last_commit(), read_root(descriptor))
-            pin.attach(self._environment)
+            retained = LmdbRetainedCommit(self, self._last_commit(), read_root(descriptor))
+            retained.attach(self._environment)
         except (Corruption, lmdb.Error) as error:
-            raise _state_lost_error(self.directory, "pin", error) from error
+            raise _state_lost_error(self.directory, "retain", error) from error
         finally:
             os.close(descriptor)
-        self._pins.append(pin)
+        self._retained_commits.append(retained)
         self.wants_to_close = False
-        return pin
+        return retained
 
     def replaced_bytes(self) -> int:
         """Returns the total bytes of the pages that commits have replaced or deleted since the environment was opened.
 
-        It reads the new records of LMDB's free list, so it is exact only if a commit has been pinned since the last
+        It reads the new records of LMDB's free list, so it is exact only if a commit has been retained since the last
         call. Raises: `StateLost`.
         """
         if self._suspended is None and self._last_commit() != self._counted_commit:
@@ -350,13 +350,13 @@ class LmdbRecords:
         return (2 + pages["branch_pages"] + pages["leaf_pages"] + pages["overflow_pages"]) * pages["psize"]
 
     def close(self) -> None:
-        """Closes the environment, releases all pins, and drops the writes since the last `flush`.
+        """Closes the environment, releases all retained commits, and drops the writes since the last `flush`.
 
         No other thread may be copying a commit. It never raises.
         """
-        for pin in self._pins:
-            pin.holders = 0
-        self._pins = []
+        for retained in self._retained_commits:
+            retained.holders = 0
+        self._retained_commits = []
         with suppress(lmdb.Error):
             if self._suspended is None:
                 self._transaction.abort()
@@ -371,7 +371,7 @@ class LmdbRecords:
         raise _state_lost_error(self.directory, action, error) from error
 
 
-class LmdbPin:
+class LmdbRetainedCommit:
     """An LMDB read transaction that keeps the pages of one commit from being reused, and from which they can be copied.
 
     Only the event loop retains and releases it, and one other thread at a time may call `stream_to`.
@@ -379,11 +379,11 @@ class LmdbPin:
 
     def __init__(self, owner: LmdbRecords, commit: int, root: bytes) -> None:
         self.commit = commit
-        """The id of the LMDB transaction that made the pinned commit."""
+        """The id of the LMDB transaction that made the retained commit."""
         self.root = root
-        """The content of the pinned commit's meta page."""
+        """The content of the retained commit's meta page."""
         self.holders = 1
-        """How many more calls of `release` it takes to unpin the commit."""
+        """How many more calls of `release` it takes to release the commit."""
         self._owner = owner
 
     def attach(self, environment: lmdb.Environment) -> None:
@@ -392,14 +392,14 @@ class LmdbPin:
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
     def retain(self) -> None:
-        """Keeps the commit pinned, and the environment open, until one more call of `release`. Raises: `StateLost`."""
+        """Retains the commit, and keeps the environment open, until one more call of `release`. Raises: `StateLost`."""
         self._owner._use()
         self.holders += 1
 
     def release(self) -> None:
         """Drops one reference. The last lets LMDB reuse the commit's pages, and further calls do nothing."""
         if self.holders == 1:
-            self._owner._pins.remove(self)
+            self._owner._retained_commits.remove(self)
             with suppress(lmdb.Error):
                 self._transaction.abort()
         self.holders = max(0, self.holders - 1)

@@ -1,6 +1,6 @@
 """The production parts of a `StateStore`: an LMDB environment as its engine, and a child process as its verifier.
 
-LMDB overwrites only its two meta pages and pages that no read transaction uses. So a read transaction pins a commit,
+LMDB overwrites only its two meta pages and pages that no read transaction uses. So a read transaction retains a commit,
 and that commit's meta page is all that is needed to return to it.
 """
 
@@ -16,7 +16,7 @@ from raftcache.storage.fs.child_process import CHANNEL_BYTES, ChildProcess
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, restore_root
-from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 
@@ -69,8 +69,8 @@ class LmdbEngine:
     def flush(self) -> None:
         self._require_open().flush()
 
-    def pin(self) -> LmdbPin:
-        return self._require_open().pin()
+    def retain_commit(self) -> LmdbRetainedCommit:
+        return self._require_open().retain_commit()
 
     def close(self) -> None:
         records, self._records = self._records, None
@@ -89,7 +89,7 @@ class LmdbEngine:
         return records.used_bytes() - records.live_bytes()
 
     def is_fragmented(self) -> bool:
-        """Returns whether the file has far more unused pages than checkpoints keep pinned."""
+        """Returns whether the file has far more unused pages than checkpoints retain."""
         return self.unused_bytes() >= self._config.waste_bytes_min + 2 * self._require_open().live_bytes()
 
     def wants_to_close(self) -> bool:
@@ -100,7 +100,7 @@ class LmdbEngine:
         return self._require_open().needs_larger_map()
 
     def grow(self) -> None:
-        """Gives the environment a larger memory map by reopening it, unless that would unpin an older commit."""
+        """Gives the environment a larger memory map by reopening it, unless that would release an older commit."""
         self._require_open().suspend()
 
     def _require_open(self) -> LmdbRecords:

@@ -5,7 +5,7 @@ which is synced and whose pages are kept from being overwritten. A *snapshot* is
 own, usually on its way to another replica.
 
 - `store`: `StateStore`, which verifies, opens, checkpoints and replaces a replica's state. Start here.
-- `copies`: makes and receives the temporary copies for snapshots and backups.
+- `state_copies`: makes and receives the temporary copies for snapshots and backups.
 - `tasks`: runs the background work of both.
 - `engine`: the interfaces that a storage engine implements for the store.
 - `manifest`: the small file that says which commit is the checkpoint.

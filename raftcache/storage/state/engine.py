@@ -1,7 +1,7 @@
 """The interfaces that a `StateStore` needs: a storage engine that writes a database, and a verifier that reads one.
 
-The engine must copy on write: a commit puts changed pages in new places, and overwrites a page only when no pinned
-commit uses it. So a commit that is synced and pinned survives a power cut, in whatever order later writes reach the
+The engine must copy on write: a commit puts changed pages in new places, and overwrites a page only when no retained
+commit uses it. So a commit that is synced and retained survives a power cut, in whatever order later writes reach the
 disk.
 
 `storage/lmdb/state.py` implements the interfaces for production, and the simulator has a model of them.
@@ -27,7 +27,7 @@ class StateLost(RaftCacheError):
     reason: ClassVar[str] = "STATE_LOST"
 
 
-class PinnedCommit(Protocol):
+class RetainedCommit(Protocol):
     """One commit of a database, whose pages are not overwritten until it is released or the database is closed."""
 
     @property
@@ -35,10 +35,10 @@ class PinnedCommit(Protocol):
         """The opaque bytes by which the engine finds this commit, even after later ones. LMDB uses its meta page."""
 
     def retain(self) -> None:
-        """Keeps the commit pinned until one more call of `release`. Raises: `StateLost`."""
+        """Retains the commit until one more call of `release`. Raises: `StateLost`."""
 
     def release(self) -> None:
-        """Drops the reference that pinning or `retain` has taken. It does nothing if the database is closed."""
+        """Drops the reference that `retain_commit` or `retain` has taken. It does nothing if the database is closed."""
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
         """Passes a database file that holds only this commit to `write`, piece by piece.
@@ -88,12 +88,12 @@ class StateEngine(Protocol):
     def flush(self) -> None:
         """Commits the writes so far, without a sync. Raises: `StateLost`."""
 
-    def pin(self) -> PinnedCommit:
-        """Pins the last commit, so that later commits do not overwrite its pages. Raises: `StateLost`, `OSError`."""
+    def retain_commit(self) -> RetainedCommit:
+        """Retains the last commit, so that later commits do not overwrite its pages. Raises: `StateLost`, `OSError`."""
         ...
 
     def close(self) -> None:
-        """Closes the database, if it is open, without a commit or a sync. That releases all pinned commits."""
+        """Closes the database, if it is open, without a commit or a sync. That releases all retained commits."""
 
     def space(self) -> tuple[int, int]:
         """Returns the bytes of the pages that hold records, and their limit or 0 for none. Raises: `StateLost`."""
@@ -102,12 +102,12 @@ class StateEngine(Protocol):
     def replaced_bytes(self) -> int:
         """Returns the total bytes of the pages that commits have replaced or deleted since `open`.
 
-        The pages that were replaced since the oldest pinned commit cannot be reused. Raises: `StateLost`.
+        The pages that were replaced since the oldest retained commit cannot be reused. Raises: `StateLost`.
         """
         ...
 
     def unused_bytes(self) -> int:
-        """Returns the bytes of the pages in the database's file that hold no records, whether they are pinned or not.
+        """Returns the bytes of the pages in the database's file that hold no records, whether they are retained or not.
 
         Raises: `StateLost`.
         """
@@ -119,7 +119,7 @@ class StateEngine(Protocol):
 
     def wants_to_close(self) -> bool:
         """Returns whether the engine would close the idle database to save file descriptors, but may not, because
-        closing it would unpin a checkpoint that is older than the last commit.
+        closing it would release a checkpoint that is older than the last commit.
         """
         ...
 
@@ -128,7 +128,7 @@ class StateEngine(Protocol):
         ...
 
     def grow(self) -> None:
-        """Raises the database's size limit. It does nothing while a commit before the last one is pinned."""
+        """Raises the database's size limit. It does nothing while a commit before the last one is retained."""
 
 
 def verify_records(records: Records, *, format: str, root: bytes) -> Checkpoint:

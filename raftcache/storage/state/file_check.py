@@ -2,7 +2,7 @@
 
 A running database reads its pages from the page cache, where they may stay for weeks. A write that the disk has lost,
 or a sector that has gone bad below such a page, would show only after the next power cut. The check needs no checksums
-and no pinned commit, because it only compares the two copies of each piece.
+and no retained commit, because it only compares the two copies of each piece.
 """
 
 from contextlib import closing

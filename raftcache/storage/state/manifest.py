@@ -23,7 +23,7 @@ from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.fs.mirrored import MIRROR, read_copies, seal
+from raftcache.storage.fs.mirrored import MIRROR, read_mirrors, seal
 from raftcache.storage.fs.small_files import differs
 
 MANIFEST_FILE = "checkpoint.json"
@@ -179,7 +179,7 @@ def manifest_paths(directory: str) -> tuple[str, str]:
 
 def read_manifest(disk: Disk, directory: str) -> tuple[CheckpointManifest | None, list[str]]:
     """Returns the newest intact manifest or None, and the paths of the damaged copies. Raises: `OSError`."""
-    intact, damaged = read_copies(disk, f"{directory}/{MANIFEST_FILE}", CheckpointManifest)
+    intact, damaged = read_mirrors(disk, f"{directory}/{MANIFEST_FILE}", CheckpointManifest)
     return max(intact, key=lambda each: (each.generation, each.sequence), default=None), damaged
 
 

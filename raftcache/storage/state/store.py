@@ -1,4 +1,4 @@
-"""A replica's state on disk: one database, in which a synced and pinned commit is the checkpoint.
+"""A replica's state on disk: one database, in which a synced and retained commit is the checkpoint.
 
     <directory>/state-<generation>/     the database, written by the `StateEngine`
     <directory>/checkpoint.json         the manifest, which names the checkpoint; it has a mirror (`manifest.py`)
@@ -6,13 +6,13 @@
 
 A checkpoint takes four steps, and costs the same however large the state is:
 
-    1. Commit the flushed state and pin that commit, in one turn of the event loop. A later commit is a mixture.
+    1. Commit the flushed state and retain that commit, in one turn of the event loop. A later commit is a mixture.
     2. Sync the database's file, in a thread.
     3. Write both copies of the manifest.
     4. Release the previous checkpoint. Only now may its pages be reused, and the log be compacted.
 
 Every start goes back to the checkpoint: it makes both copies of the manifest equal and durable, verifies the commit
-that they name, opens the database at that commit, and pins it before any write.
+that they name, opens the database at that commit, and retains it before any write.
 
 Rules of this file:
 - **No page of a checkpoint is written while a manifest that names it could survive a power cut.**
@@ -38,8 +38,7 @@ from raftcache.storage.fs.background import (
     Post,
 )
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
-from raftcache.storage.state.copies import StateConfig, StateCopies
-from raftcache.storage.state.engine import PinnedCommit, StateEngine, StateLost, StateVerifier
+from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.incoming_snapshot import OnSnapshot
 from raftcache.storage.state.manifest import (
@@ -53,6 +52,7 @@ from raftcache.storage.state.manifest import (
     sync_directory,
 )
 from raftcache.storage.state.snapshot_file import SnapshotFile, storage_error
+from raftcache.storage.state.state_copies import StateConfig, StateCopies
 from raftcache.storage.state.tasks import OnDone, StateTasks
 
 __all__ = ["OnDone", "StateConfig", "StateLost", "StateStore"]
@@ -85,14 +85,16 @@ class StateStore:
         self._verifier = verifier
         self._tasks = StateTasks(directory, disk, background, post)
         self._writer = ManifestWriter(disk, directory)
-        self.copies = StateCopies(directory, disk=disk, live=live, verifier=verifier, tasks=self._tasks, config=config)
+        self.state_copies = StateCopies(
+            directory, disk=disk, live=live, verifier=verifier, tasks=self._tasks, config=config
+        )
         self._on_damage: OnDamage = lambda path, found: None
         self._manifest: CheckpointManifest | None = None
         """The newest manifest of which both copies are known to be durable, or None if the replica has no state."""
         self._records: Records | None = None
         """The records of the database, or None while it is closed."""
-        self._pin: PinnedCommit | None = None
-        """The pinned commit that `_manifest` names, or None while the database is closed."""
+        self._retained: RetainedCommit | None = None
+        """The retained commit that `_manifest` names, or None while the database is closed."""
         self._verified = False
         """Whether the checkpoint has passed verification, and its file has not been opened for writing since."""
         self._damage = ""
@@ -196,10 +198,10 @@ class StateStore:
         self._swept = True
 
     def _open_database(self, manifest: CheckpointManifest) -> Records:
-        """Opens the database at the verified checkpoint that `manifest` names, pins it, and returns its records."""
+        """Opens the database at the verified checkpoint that `manifest` names, retains it, and returns its records."""
         self._verified = False
         records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
-        self._records, self._pin = records, self._live.pin()
+        self._records, self._retained = records, self._live.retain_commit()
         self._replaced_at_checkpoint = self._live.replaced_bytes()
         self._written_at_sync = self._written_bytes()
         self._remove_other_generations(manifest)
@@ -227,12 +229,12 @@ class StateStore:
 
     def close(self) -> None:
         """Cancels all background work and closes the database, which goes back to its checkpoint. It never raises."""
-        self.copies.abandon_incoming()
+        self.state_copies.abandon_incoming()
         self._tasks.cancel_all()
         self._live.close()
-        self._records = self._pin = None
+        self._records = self._retained = None
         self._checkpointing = False
-        self.copies.close()
+        self.state_copies.close()
 
     def refuse(self, reason: str) -> None:
         """Closes the database and durably marks it as wrong for `reason`, so that no restart uses it again.
@@ -271,18 +273,18 @@ class StateStore:
         """Returns the bytes that the records take, and their limit or 0 for none. Raises: `StateLost`."""
         return self._live.space() if self._records is not None else (0, 0)
 
-    def pinned_bytes(self) -> int:
+    def retained_bytes(self) -> int:
         """Returns the bytes of old pages that cannot be reused until the next checkpoint. Raises: `StateLost`."""
         return self._live.replaced_bytes() - self._replaced_at_checkpoint if self._records is not None else 0
 
     def reusable_bytes(self) -> int:
         """Returns about how many bytes the database can store in its free pages, without taking more disk space.
 
-        It is 0 while a copy or a verification pins a commit, which may keep any of them. Raises: `StateLost`.
+        It is 0 while a copy or a verification retains a commit, which may keep any of them. Raises: `StateLost`.
         """
         if self._records is None or self._tasks.readers:
             return 0
-        return max(0, self._live.unused_bytes() - self.pinned_bytes())
+        return max(0, self._live.unused_bytes() - self.retained_bytes())
 
     def unsynced_bytes(self) -> int:
         """Returns about how many bytes were written to the database since its last sync began. Raises: `StateLost`."""
@@ -297,7 +299,7 @@ class StateStore:
         return self._may_close() and self._live.needs_to_grow()
 
     def _may_close(self) -> bool:
-        """Returns whether the database is open, and no task is reading a pinned commit of it."""
+        """Returns whether the database is open, and no task is reading a retained commit of it."""
         return self._records is not None and not self._tasks.readers
 
     def needs_compaction(self) -> bool:
@@ -320,7 +322,7 @@ class StateStore:
         """
         assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
         try:
-            manifest, pin, replaced_bytes = self._commit(self._require_manifest().generation)
+            manifest, retained, replaced_bytes = self._commit(self._require_manifest().generation)
         except OSError as error:
             self._tasks.post(partial(on_done, storage_error(error, action=f"a checkpoint of {self.directory}")))
             return
@@ -329,10 +331,10 @@ class StateStore:
         def done(error: RaftCacheError | None) -> None:
             self._checkpointing = False
             if error is None:
-                self._on_checkpoint_durable(manifest, pin, replaced_bytes)
+                self._on_checkpoint_durable(manifest, retained, replaced_bytes)
             else:
-                # One copy of the manifest may name the new commit. The older pin protects that too.
-                pin.release()
+                # One copy of the manifest may name the new commit. Retaining the older one protects that too.
+                retained.release()
             on_done(error)
 
         self._tasks.run("checkpoint", lambda _: self._writer.publish(manifest, sync_database=True), done)
@@ -364,32 +366,34 @@ class StateStore:
         path = self.data_path
         self._tasks.run("state sync", lambda _: self._writer.sync_database(path), on_done)
 
-    def _commit(self, generation: int) -> tuple[CheckpointManifest, PinnedCommit, int]:
-        """Commits the flushed state and pins that commit, as the first step of a checkpoint.
+    def _commit(self, generation: int) -> tuple[CheckpointManifest, RetainedCommit, int]:
+        """Commits the flushed state and retains that commit, as the first step of a checkpoint.
 
-        Returns the manifest that will name it, the pin, and the engine's `replaced_bytes` at this moment.
+        Returns the manifest that will name it, the retained commit, and the engine's `replaced_bytes` at this moment.
         """
         assert self._records is not None, f"{self.directory} has no open state"
         self._live.flush()
         self._written_at_sync, replaced_bytes = self._written_bytes(), self._live.replaced_bytes()
-        pin = self._live.pin()
-        checkpoint = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
-        return self._writer.next_manifest(generation, checkpoint), pin, replaced_bytes
+        retained = self._live.retain_commit()
+        checkpoint = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
+        return self._writer.next_manifest(generation, checkpoint), retained, replaced_bytes
 
     def _checkpoint_now(self, generation: int) -> None:
         """Takes all steps of a checkpoint of the database with this `generation` in the calling thread."""
-        manifest, pin, replaced_bytes = self._commit(generation)
+        manifest, retained, replaced_bytes = self._commit(generation)
         self._writer.publish(manifest, sync_database=True)
-        self._on_checkpoint_durable(manifest, pin, replaced_bytes)
+        self._on_checkpoint_durable(manifest, retained, replaced_bytes)
 
     def _publish_now(self, manifest: CheckpointManifest) -> None:
         """Durably replaces the manifest while the database is closed. Raises: `OSError`, `SyncFailed`."""
         self._writer.publish(manifest, sync_database=False)
         self._manifest = manifest
 
-    def _on_checkpoint_durable(self, manifest: CheckpointManifest, pin: PinnedCommit, replaced_bytes: int) -> None:
-        """Makes the commit `pin`, whose `manifest` is durable, the checkpoint, and releases the previous one."""
-        previous, self._pin, self._manifest = self._pin, pin, manifest
+    def _on_checkpoint_durable(
+        self, manifest: CheckpointManifest, retained: RetainedCommit, replaced_bytes: int
+    ) -> None:
+        """Makes the commit `retained`, whose `manifest` is durable, the checkpoint, and releases the previous one."""
+        previous, self._retained, self._manifest = self._retained, retained, manifest
         self._replaced_at_checkpoint = replaced_bytes
         if previous is not None:
             previous.release()
@@ -400,15 +404,15 @@ class StateStore:
         """Checks every page and record of the checkpoint in the background, and passes the outcome to `on_done`.
 
         `Corruption` means that the checkpoint is damaged; any other error says nothing about it. If the database is
-        closed, the next `open` acts on the outcome. If it is open, the check pins nothing more, and so has no result if
+        closed, the next `open` acts on the outcome. If it is open, the check retains nothing more, and so has no result if
         a newer checkpoint is taken meanwhile.
         """
-        manifest, pin = self._require_manifest(), self._pin
+        manifest, retained = self._require_manifest(), self._retained
 
         def done(error: RaftCacheError | None) -> None:
-            if pin is not self._pin:
+            if retained is not self._retained:
                 error = Unavailable("the checkpoint was replaced while it was being verified")
-            elif pin is None and (error is None or isinstance(error, Corruption)):
+            elif retained is None and (error is None or isinstance(error, Corruption)):
                 self._on_verified(error)
             on_done(error)
 
@@ -417,7 +421,7 @@ class StateStore:
     def begin_live_verification(self, on_done: OnDone) -> None:
         """Commits the state, checks every page and record of that commit in the background, and calls `on_done`.
 
-        The state machine must have been flushed just now. The commit stays pinned until the check ends, and does not
+        The state machine must have been flushed just now. The commit stays retained until the check ends, and does not
         become the checkpoint. An outcome of `Corruption` means that it is damaged; any other error says nothing.
 
         Raises: `StateLost` or `Corruption` if the state cannot be committed or described.
@@ -425,12 +429,12 @@ class StateStore:
         assert self._records is not None, f"{self.directory} has no open state"
         try:
             self._live.flush()
-            pin = self._live.pin()
+            retained = self._live.retain_commit()
         except OSError as error:
             self._tasks.post(partial(on_done, storage_error(error, action=f"the verification of {self.directory}")))
             return
-        state = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
-        self._tasks.run_reader("verification", pin, partial(self._verify, self.data_path, state), on_done)
+        state = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
+        self._tasks.run_reader("verification", retained, partial(self._verify, self.data_path, state), on_done)
 
     def file_check(self) -> FileCheck:
         """Returns a new pass that compares the database's file on the disk with its pages in the page cache."""
@@ -473,9 +477,9 @@ class StateStore:
 
         Raises: `StateLost`.
         """
-        checkpoint, pin = self._require_manifest().checkpoint, self._pin
-        assert pin is not None, f"{self.directory} has no open state to copy"
-        self.copies.begin_snapshot(checkpoint, pin, on_done, uses_reserve=uses_reserve)
+        checkpoint, retained = self._require_manifest().checkpoint, self._retained
+        assert retained is not None, f"{self.directory} has no open state to copy"
+        self.state_copies.begin_snapshot(checkpoint, retained, on_done, uses_reserve=uses_reserve)
 
     def install(self, meta: SnapshotMeta) -> Records:
         """Durably replaces the replica's database by the received snapshot `meta`, opens it, and returns its records.
@@ -484,7 +488,7 @@ class StateStore:
 
         Raises: `StateLost`; `SyncFailed`, which is fatal.
         """
-        self.replace_by(self.copies.take_received(meta))
+        self.replace_by(self.state_copies.take_received(meta))
         with self._losing_state():
             return self._open_database(self._require_manifest())
 

@@ -16,7 +16,7 @@ from raftcache.storage.fs.background import (
     do_nothing,
 )
 from raftcache.storage.fs.disk import Disk, remove_tree
-from raftcache.storage.state.engine import PinnedCommit
+from raftcache.storage.state.engine import RetainedCommit
 from raftcache.storage.state.snapshot_file import storage_error
 
 OnDone = Callable[[RaftCacheError | None], None]
@@ -33,7 +33,7 @@ class StateTasks(BackgroundTasks):
     def __init__(self, directory: str, disk: Disk, background: BackgroundRunner, post: Post) -> None:
         super().__init__(background, post)
         self.readers = 0
-        """The number of running tasks that each keep a commit pinned."""
+        """The number of running tasks that each retain a commit."""
         self._directory = directory
         self._disk = disk
         self._removal_lock = threading.Lock()
@@ -56,12 +56,14 @@ class StateTasks(BackgroundTasks):
         cancelled = Unavailable(f"the {name} was cancelled, because the replica's state was closed or replaced")
         self.start(name, guarded, partial(on_done, cancelled))
 
-    def run_reader(self, name: str, pin: PinnedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone) -> None:
-        """Like `run`, for a task that reads the commit `pin`. The pin is released however the task ends."""
+    def run_reader(
+        self, name: str, retained: RetainedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone
+    ) -> None:
+        """Like `run`, for a task that reads the commit `retained`. The commit is released however the task ends."""
         self.readers += 1
 
         def done(error: RaftCacheError | None) -> None:
-            pin.release()
+            retained.release()
             self.readers -= 1
             on_done(error)
 

@@ -53,7 +53,7 @@ def position_of(segment: int, offset: int) -> WalPosition:
     return WalPosition(segment << OFFSET_BITS | offset)
 
 
-def split_position(position: WalPosition) -> tuple[int, int]:
+def unpack_position(position: WalPosition) -> tuple[int, int]:
     """Splits a WAL position into its segment number and its offset in that file."""
     return position >> OFFSET_BITS, position & ((1 << OFFSET_BITS) - 1)
 

@@ -45,7 +45,7 @@ _SUMMARY = struct.Struct("<I?")  # logs, closed
 _LOG = struct.Struct("<QQQQ?QQ")  # replica, shard, term and index of its end, has a floor, term and index of that
 _CRC = struct.Struct("<I")
 
-COPIES = ("hard_state.a", "hard_state.b")
+MIRRORS = ("hard_state.a", "hard_state.b")
 
 RESERVE_BYTES = 64 << 10
 """The size that a hard-state file is allocated with, enough for about 890 replicas.
@@ -56,7 +56,7 @@ Terms and votes can thus be saved on a full disk.
 
 def hard_state_paths(directory: str) -> tuple[str, str]:
     """Returns the paths of both hard-state files in the WAL's `directory`."""
-    return f"{directory}/{COPIES[0]}", f"{directory}/{COPIES[1]}"
+    return f"{directory}/{MIRRORS[0]}", f"{directory}/{MIRRORS[1]}"
 
 
 @dataclass(slots=True)
@@ -144,10 +144,10 @@ class HardStateFiles:
         paths = hard_state_paths(directory)
         for path in damaged:
             # Replace the file atomically. `save` writes in place, and needs a file that exists and has its space.
-            copy = paths.index(path)
-            data = _encode(newest, copy, cluster=cluster, node=node, incarnation=incarnation)
+            mirror = paths.index(path)
+            data = _encode(newest, mirror, cluster=cluster, node=node, incarnation=incarnation)
             try:
-                with closing(disk.open(paths[1 - copy])) as intact:
+                with closing(disk.open(paths[1 - mirror])) as intact:
                     write_file_atomically(disk, path, _padded(data, [intact]))
             except OSError as error:
                 fatal(f"{path}: repair failed: {error}")
@@ -167,8 +167,8 @@ class HardStateFiles:
     def create(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId, incarnation: int) -> None:
         """Durably creates the two empty hard-state files of a new WAL. Raises: `OSError`."""
         empty = HardStateTable(sequence=1, watermark=NO_POSITION, states={})
-        for copy, path in enumerate(hard_state_paths(directory)):
-            data = _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation)
+        for mirror, path in enumerate(hard_state_paths(directory)):
+            data = _encode(empty, mirror, cluster=cluster, node=node, incarnation=incarnation)
             write_file_atomically(disk, path, _padded(data, []))
 
     def get(self, replica: ReplicaId) -> HardState:
@@ -226,8 +226,8 @@ class HardStateFiles:
     def save(self, watermark: WalPosition, summary: LogSummary | None = None) -> None:
         """Writes and syncs both copies in turn. Any I/O error ends the process."""
         table = HardStateTable(self.sequence + 1, watermark, dict(self._states), summary)
-        for copy, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):
-            data = _encode(table, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
+        for mirror, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):
+            data = _encode(table, mirror, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
             try:
                 file.pwrite(data, 0)
                 file.fdatasync()
@@ -241,8 +241,8 @@ class HardStateFiles:
     def repair(self) -> list[str]:
         """Rewrites each copy that differs on disk from the last save, and returns the paths of those."""
         repaired = []
-        for copy, path in enumerate(self._paths):
-            data = _encode(self.saved, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
+        for mirror, path in enumerate(self._paths):
+            data = _encode(self.saved, mirror, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
             try:
                 if _begins_with(self._disk, path, data):
                     continue
@@ -253,9 +253,9 @@ class HardStateFiles:
                 self._fatal(f"{path}: repair failed: {error}")
             # The rest cannot be put off, because the next save must reach the file that a restart finds.
             try:
-                self._files[copy].close()  # first, to free a descriptor
+                self._files[mirror].close()  # first, to free a descriptor
                 self._disk.fsync_directory(parent_of(path))
-                self._files[copy] = self._disk.open(path)
+                self._files[mirror] = self._disk.open(path)
             except OSError as error:
                 self._fatal(f"{path}: repair failed: {error}")
             repaired.append(path)
@@ -275,9 +275,9 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
     damaged: list[str] = []
     paths = hard_state_paths(directory)
     newer: UnsupportedVersion | None = None
-    for copy, path in enumerate(paths):
+    for mirror, path in enumerate(paths):
         try:
-            table = _load(disk, path, copy, cluster=cluster, node=node)
+            table = _load(disk, path, mirror, cluster=cluster, node=node)
         except UnsupportedVersion as error:
             # One copy alone: a flipped bit, or a newer release that was stopped before it wrote the second copy
             # (then nothing of it was promised). Both: a newer release.
@@ -341,19 +341,19 @@ def _decode_summary(data: bytes) -> LogSummary:
     return summary
 
 
-def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeId, incarnation: int) -> bytes:
-    """Returns the content of the hard-state file `copy`, which is 0 or 1."""
+def _encode(table: HardStateTable, mirror: int, *, cluster: ClusterId, node: NodeId, incarnation: int) -> bytes:
+    """Returns the content of the hard-state file `mirror`, which is 0 or 1."""
     slots = [_SLOT.pack(replica, state.term, state.vote) for replica, state in sorted(table.states.items())]
     header = _HEADER.pack(
         _MAGIC, HARD_STATE_VERSION, len(slots), table.sequence, cluster, node, incarnation, table.watermark
     )
     body = b"".join([header, *slots, _encode_summary(table.summary or LogSummary())])
     # The copy's letter is part of the checksum: one file copied over the other does not pass for the pair.
-    return body + _CRC.pack(crc32c(body, copy))
+    return body + _CRC.pack(crc32c(body, mirror))
 
 
-def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId) -> HardStateTable | None:
-    """Reads and decodes one hard-state file, or returns None if it is missing or damaged. `copy` is 0 or 1."""
+def _load(disk: Disk, path: str, mirror: int, *, cluster: ClusterId, node: NodeId) -> HardStateTable | None:
+    """Reads and decodes one hard-state file, or returns None if it is missing or damaged. `mirror` is 0 or 1."""
     try:
         data = read_file(disk, path)
     except (FileNotFoundError, Corruption):
@@ -368,7 +368,7 @@ def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId)
     if end + _SUMMARY.size > len(data):
         return None
     end += _SUMMARY.size + _SUMMARY.unpack_from(data, end)[0] * _LOG.size
-    if end + _CRC.size > len(data) or crc32c(data[:end], copy) != _CRC.unpack_from(data, end)[0]:
+    if end + _CRC.size > len(data) or crc32c(data[:end], mirror) != _CRC.unpack_from(data, end)[0]:
         return None
     check_owner(path, found_cluster, found_node, cluster=cluster, node=node)
     states = {

@@ -75,15 +75,17 @@ def inspect_wal(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId)
     """
     table: HardStateTable | None = None
     try:
-        table, bad_copies = read_pair(disk, directory, cluster=cluster, node=node)
+        table, bad_mirrors = read_pair(disk, directory, cluster=cluster, node=node)
     except Corruption:
-        bad_copies = list(hard_state_paths(directory))
+        bad_mirrors = list(hard_state_paths(directory))
     scanned = {
         number: scan(open_segment(disk, directory, number, node=node), cluster=cluster, node=node)
         for number in segment_numbers(disk, directory)
     }
     recovered = recover_or_salvage(scanned, directory, table or HardStateTable(0, NO_POSITION, {}), EntryCache(0))
-    recovered.damage += [WalDamage(path, 0, "this copy of the hard state is damaged or missing") for path in bad_copies]
+    recovered.damage += [
+        WalDamage(path, 0, "this copy of the hard state is damaged or missing") for path in bad_mirrors
+    ]
     for replica, (index, term) in load_commit_hints(disk, directory, cluster).items():
         log = recovered.logs.get(replica)
         if log is not None and log.term(index) == term:

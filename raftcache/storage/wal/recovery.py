@@ -59,7 +59,7 @@ from raftcache.storage.wal.format import (
     read_batch,
     segment_seed,
     size_at_creation,
-    split_position,
+    unpack_position,
 )
 from raftcache.storage.wal.replica_log import UNKNOWN_SEGMENT, EntryCache, ReplicaLog
 from raftcache.storage.wal.segment import (
@@ -219,12 +219,12 @@ def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[WalBatc
             offset = batch.end
             continue
         # Behind a bad batch, or at the end: look for whatever else is valid. Its watermark is evidence.
-        place = content.find(BATCH_MAGIC_BYTES, offset + _MAGIC_OFFSET + 1)
-        while place >= 0 and (place - _MAGIC_OFFSET) % BATCH_ALIGNMENT:
-            place = content.find(BATCH_MAGIC_BYTES, place + 1)
-        if place < 0:
+        position = content.find(BATCH_MAGIC_BYTES, offset + _MAGIC_OFFSET + 1)
+        while position >= 0 and (position - _MAGIC_OFFSET) % BATCH_ALIGNMENT:
+            position = content.find(BATCH_MAGIC_BYTES, position + 1)
+        if position < 0:
             break
-        offset = place - _MAGIC_OFFSET
+        offset = position - _MAGIC_OFFSET
     return batches
 
 
@@ -261,7 +261,7 @@ def first_segment(scanned: dict[int, ScannedSegment], watermark: WalPosition) ->
 
 def ends_at_damaged_batch(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
     """Returns whether the batch at `end` was written completely and damaged later, rather than torn by a crash."""
-    number, offset = split_position(end)
+    number, offset = unpack_position(end)
     return number in scanned and offset in scanned[number].damaged
 
 
@@ -284,7 +284,7 @@ def _require_torn_tail(
         found = scanned.get(number)
         what = "is missing" if found is None else f"is damaged at offset {offset}"
         if found is not None:
-            follows = [place for place in found.batches if place > offset]
+            follows = [position for position in found.batches if position > offset]
             missing = [later for later in (number + 1, watermark >> OFFSET_BITS) if later not in scanned]
             if follows:
                 what += " (valid data follows)"
@@ -299,7 +299,7 @@ def _require_torn_tail(
             metadata={"file": path, "offset": str(offset), "watermark": str(watermark)},
         )
     if ends_at_damaged_batch(scanned, stop):
-        number, offset = split_position(stop)
+        number, offset = unpack_position(stop)
         path = segment_path(directory, number)
         raise Corruption(
             f"{path} is damaged at offset {offset}. The batch there was written completely, so its entries may have been "

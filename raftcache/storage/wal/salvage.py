@@ -44,7 +44,7 @@ from raftcache.storage.wal.format import (
     WalPosition,
     WalRecord,
     position_of,
-    split_position,
+    unpack_position,
 )
 from raftcache.storage.wal.hard_state import HardStateTable, LogSummary
 from raftcache.storage.wal.recovery import (
@@ -102,8 +102,8 @@ class _EntryTree:
     def add(self, record: EntriesRecord, segment: int) -> LogEnd:
         """Adds the entries of `record`, which lies in `segment`, and returns the term and index of the last one."""
         previous, offset = (record.previous_term, Index(record.first_index - 1)), record.offset
-        for place, length in enumerate(record.lengths):
-            entry = (Term(record.terms[place]), Index(record.first_index + place))
+        for position, length in enumerate(record.lengths):
+            entry = (Term(record.terms[position]), Index(record.first_index + position))
             self.entries[entry] = _SalvagedEntry(previous, record, segment, offset)
             previous, offset = entry, offset + length
         return previous
@@ -175,7 +175,7 @@ class _Salvage:
                 self._certain.clear()
         # Positions never go back, and no number names a second file.
         recovered.end = max(recovered.end, self._watermark)
-        recovered.number_max = max([split_position(recovered.end)[0], *self._scanned])
+        recovered.number_max = max([unpack_position(recovered.end)[0], *self._scanned])
         for number, found in self._scanned.items():
             for record in found.strays:
                 self._tree(record.replica).add(record, number)
@@ -236,13 +236,13 @@ class _Salvage:
 
     def _suspect(self, upto: WalPosition) -> None:
         """Keeps the segments from the last valid batch to `upto`, even released ones: they may hold lost entries."""
-        first, last = sorted((split_position(self._recovered.end)[0], split_position(upto)[0]))
+        first, last = sorted((unpack_position(self._recovered.end)[0], unpack_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
 
     def _report(self, upto: WalPosition) -> None:
         """Adds a damage report for each segment file between the last valid batch and `upto`."""
-        number, offset = split_position(self._recovered.end)
-        last = split_position(upto)[0]
+        number, offset = unpack_position(self._recovered.end)
+        last = unpack_position(upto)[0]
         if number < self._first or not number:
             number, offset = self._first or last, SEGMENT_HEADER_BYTES
         elif number < last and _is_blank(self._scanned[number].segment, offset):
@@ -342,13 +342,13 @@ class _Salvage:
         log.expect(LogState(replica, shard, start[1], start[0], start[1], tree.snapshot))
         for term, index in path:
             found = tree.entries[term, index]
-            record, place = found.record, index - found.record.first_index
+            record, position = found.record, index - found.record.first_index
             log.append_index(
                 index,
                 terms=[term],
-                kinds=[record.kinds[place]],
-                lengths=[record.lengths[place]],
-                crcs=[record.crcs[place]],
+                kinds=[record.kinds[position]],
+                lengths=[record.lengths[position]],
+                crcs=[record.crcs[position]],
                 segment=found.segment,
                 offset=found.offset,
             )
@@ -357,7 +357,7 @@ class _Salvage:
 
 def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
     """Returns whether the WAL stops at `end` because the file is truncated or unreadable, which no crash can cause."""
-    number, offset = split_position(end)
+    number, offset = unpack_position(end)
     found = scanned.get(number)
     if found is None or found.whole:
         return False
@@ -368,7 +368,7 @@ def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
     """Returns whether the WAL provably had no batch after `end`: its last sector has data up to there, and only zeros
     follow.
     """
-    number, offset = split_position(end)
+    number, offset = unpack_position(end)
     found = scanned.get(number)
     if found is None or not found.whole or not found.header_valid:
         return False

@@ -65,7 +65,7 @@ class WalConfig:
     """The largest batch. A larger write is split into several batches, but a single entry is never split."""
     cache_bytes_max: int = 16 << 20
     """The most bytes of recent entries that all replicas together cache, to serve followers that lag a little."""
-    pinned_bytes_max: int = 256 << 20
+    retained_bytes_max: int = 256 << 20
     """The WAL size beyond which the few live entries of the oldest segment are rewritten, so that it can be deleted."""
 
     def __post_init__(self) -> None:

@@ -304,7 +304,7 @@ class Wal:
         """
         return self._tail.full
 
-    def pinned_by(self) -> ReplicaId | None:
+    def retained_by(self) -> ReplicaId | None:
         """Returns the replica with the largest log among those that keep the oldest segment from being deleted, or
         None. Compacting its log frees disk space.
         """
@@ -572,9 +572,11 @@ class Wal:
         """
         held = sum(segment.size for segment in self._tail.segments.values())
         live = sum(log.data_bytes for log in self._logs.values())
-        # It pays only where little is live in much log; else only checkpoints and compaction help (`pinned_by`).
-        wasteful = held > self._config.pinned_bytes_max or (eagerly and held > 2 * (live + self._config.segment_bytes))
-        if wasteful and live <= self._config.pinned_bytes_max // 2:
+        # It pays only where little is live in much log; else only checkpoints and compaction help (`retained_by`).
+        wasteful = held > self._config.retained_bytes_max or (
+            eagerly and held > 2 * (live + self._config.segment_bytes)
+        )
+        if wasteful and live <= self._config.retained_bytes_max // 2:
             with contextlib.suppress(StorageFull):
                 self._move_out_of(self._oldest_needed())
 
@@ -746,11 +748,11 @@ def _chunks(entries: Sequence[LogEntry], bytes_max: int) -> list[Sequence[LogEnt
         return [entries]
     chunks: list[Sequence[LogEntry]] = []
     start, size, limit = 0, 0, bytes_max - BATCH_HEADER_BYTES
-    for place, entry in enumerate(entries):
+    for position, entry in enumerate(entries):
         cost = len(entry.data) + ENTRY_BYTES
-        if place > start and size + cost > limit:
-            chunks.append(entries[start:place])
-            start, size = place, 0
+        if position > start and size + cost > limit:
+            chunks.append(entries[start:position])
+            start, size = position, 0
         size += cost
     chunks.append(entries[start:])
     return chunks

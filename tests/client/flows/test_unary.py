@@ -8,7 +8,7 @@ import pytest
 from raftcache.client.flows import calls, unary
 from raftcache.client.flows.failure import CallFailure, attempt_timed_out, failure_from_detail, never_sent
 from raftcache.client.flows.retry import ATTEMPT_SECONDS_MAX, BACKOFF_SECONDS_MAX, RetryDecision, decide_retry
-from raftcache.client.flows.sessions import WINDOW, Ticket
+from raftcache.client.flows.sessions import WINDOW, ReservedSequence
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model import ops
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed, DeadlineExceeded
@@ -124,7 +124,7 @@ def test_a_write_that_moves_to_another_shard_takes_that_shards_session() -> None
     assert [(100, 1, 1), (101, 1, 1)] == script.stamps
     sessions = script.core.sessions
     assert sessions is not None
-    assert {1, 2} == {session.shard for session in sessions.idle()}, "both tickets were given back"
+    assert {1, 2} == {session.shard for session in sessions.idle()}, "both sequence numbers were given back"
 
 
 def test_the_hint_of_a_response_is_where_the_next_request_goes() -> None:
@@ -628,7 +628,7 @@ def test_a_full_window_is_waited_for_and_goes_on() -> None:
     assert sessions.take(1) is None
     sessions.on_opened(1, 100)
     first, *_ = [sessions.take(1) for _ in range(WINDOW)]
-    assert isinstance(first, Ticket)
+    assert isinstance(first, ReservedSequence)
     script.on_wait = lambda: sessions.release(first)
     put(script)
     assert [(100, WINDOW + 1, 2)] == script.stamps

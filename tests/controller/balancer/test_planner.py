@@ -10,8 +10,8 @@ from raftcache.catalog.placement import Locality
 from raftcache.controller.balancer import planner, score
 from raftcache.controller.balancer.cluster_stats import ClusterStats
 from raftcache.controller.balancer.cluster_view import (
+    BalancerBlocked,
     CancelMove,
-    CannotAct,
     ClusterView,
     Decision,
     MoveReplica,
@@ -208,7 +208,7 @@ def test_healing_never_doubles_up_on_a_host() -> None:
     """If every host already has a replica of the shard, healing moves nothing and advises `node join`."""
     cluster = ModelCluster(6, 4, in_three_zones, heal_limit_percent=0)
     cluster.down = {0, 1}
-    assert {(CannotAct, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
+    assert {(BalancerBlocked, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
 
 
 def test_a_move_to_a_node_that_dies_is_given_up() -> None:
@@ -300,7 +300,7 @@ def test_one_plan_does_not_promise_the_same_space_twice() -> None:
     """One plan moves only one of two replicas to a target that is a byte short of space for both."""
     shards = [ShardView(n, (1, 2, 3, 4, 0), live_voters=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
     decided = decided_for(*shards, first=NodeHealth.DEAD, space_bytes=2 * STATE_COPIES * MIB - 1)
-    assert [MoveReplica, CannotAct] == [type(each) for each in decided]
+    assert [MoveReplica, BalancerBlocked] == [type(each) for each in decided]
 
 
 @pytest.mark.parametrize(("heard", "moved"), [((0, 1, 2), True), ((0, 1), False)])

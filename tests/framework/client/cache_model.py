@@ -443,7 +443,7 @@ class CacheModel:
         return (is_recorded and is_kept) or mistake is CacheMistake.SLOT_NOT_RECORDED
 
     def _end(self, stream: _StreamState) -> _StreamState:
-        """Returns `stream` after its leader has asked the client to drop all copies, as `CopyTable.end` does."""
+        """Returns `stream` after its leader has asked the client to drop all copies, as `CachedKeyTable.end` does."""
         if stream.granted.is_ending:
             return stream
         stream = stream.at_leader(is_ending=True).respond(_Message("ended", stream.granted.number))
@@ -473,7 +473,7 @@ class CacheModel:
             yield f"`{leader.waiting}` is refused", after.spend("refusals")
 
     def _recall(self, stream: _StreamState) -> _StreamState:
-        """Returns `stream` after its leader has recalled the key or refused its fetch, as `CopyTable.recall` does."""
+        """Returns `stream` after its leader has recalled the key or refused its fetch, as `CachedKeyTable.recall` does."""
         granted, number = stream.granted, stream.granted.recalls_sent + 1
         if granted.has_copy:
             stream = stream.at_leader(has_copy=False, recalls_sent=number, key_recall=number)

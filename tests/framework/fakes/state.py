@@ -10,7 +10,7 @@ An *extent* is a run of pages with the checksum of its content, so the verifier 
 
 Rules of this file:
 - As in LMDB, a commit writes changed leaves to new pages, and a replaced page is reused only when no older commit is
-  pinned. Unlike LMDB, the engine reuses it at the very next commit, so a missing pin does harm at once.
+  retained. Unlike LMDB, the engine reuses it at the very next commit, so a commit that is not retained does harm at once.
 - A commit costs time for its changed leaves and one branch, because every in-process test runs this code.
 - Manifests, snapshot files and all syncs are production code, on a disk that loses and tears what was not synced.
 
@@ -187,11 +187,11 @@ class PagedEngine:
         except OSError as error:
             raise StateLost(f"the commit failed: {error}") from error
 
-    def pin(self) -> "PagedPin":
+    def retain_commit(self) -> "PagedRetainedCommit":
         database = self._require_open()
         if not self._disk.exists(database.path):
             raise StateLost(f"{database.path} is missing")
-        return PagedPin(database)
+        return PagedRetainedCommit(database)
 
     def close(self) -> None:
         database, self._database = self._database, None
@@ -212,28 +212,28 @@ class PagedEngine:
         return self.unused_bytes() >= self.profile.waste_bytes_min
 
     def wants_to_close(self) -> bool:
-        return self.profile.closes_when_idle and self._require_open().has_older_pin()
+        return self.profile.closes_when_idle and self._require_open().has_older_retain()
 
     def needs_to_grow(self) -> bool:
         return 2 * self._require_open().file_bytes > self._map_bytes
 
     def grow(self) -> None:
         database = self._require_open()
-        if not database.has_older_pin():
+        if not database.has_older_retain():
             self._map_bytes = 4 * database.file_bytes
 
     def root(self) -> bytes:
         """Returns the root of the last commit."""
         return self._require_open().root
 
-    def pin_count(self) -> int:
-        """Returns how often commits are pinned or retained, in all."""
-        return len(self._require_open().pins)
+    def reference_count(self) -> int:
+        """Returns how often commits are retained, in all."""
+        return len(self._require_open().retained_commits)
 
-    def pinned_bytes(self) -> int:
+    def retained_bytes(self) -> int:
         """Returns the bytes of the replaced pages that the next commit cannot reuse."""
         database = self._require_open()
-        oldest = database.oldest_pinned()
+        oldest = database.oldest_retained()
         return PAGE_BYTES * sum(len(pages) for commit, pages in database.replaced if commit > oldest)
 
     def lose_write(self, draw: Random) -> tuple[int, bytes] | None:
@@ -248,8 +248,8 @@ class PagedEngine:
         return self._database
 
 
-class PagedPin:
-    """A `PinnedCommit` of a `PagedEngine`."""
+class PagedRetainedCommit:
+    """A `RetainedCommit` of a `PagedEngine`."""
 
     def __init__(self, database: "_Database") -> None:
         self.root = database.root
@@ -258,11 +258,11 @@ class PagedPin:
         self.retain()
 
     def retain(self) -> None:
-        self._database.pins.append(self)
+        self._database.retained_commits.append(self)
 
     def release(self) -> None:
-        if self in self._database.pins:
-            self._database.pins.remove(self)
+        if self in self._database.retained_commits:
+            self._database.retained_commits.remove(self)
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
         file, parts, extents, first = self._database.file, [], [], 1
@@ -285,8 +285,8 @@ class _Database:
         self.records = MemoryRecords()
         self.root = b""
         self.last_commit = 0
-        self.pins: list[PagedPin] = []
-        """The pinned commits, each as often as it is held."""
+        self.retained_commits: list[PagedRetainedCommit] = []
+        """The retained commits, each as often as it is held."""
         self.live_bytes = PAGE_BYTES
         """The bytes of the pages that the last commit uses."""
         self.replaced_bytes = 0
@@ -308,13 +308,13 @@ class _Database:
         """The bytes of all pages, including the free ones."""
         return len(self._taken) * PAGE_BYTES
 
-    def oldest_pinned(self) -> int:
-        """Returns the number of the oldest pinned commit, or of the last commit if none is pinned."""
-        return min([pin.commit for pin in self.pins], default=self.last_commit)
+    def oldest_retained(self) -> int:
+        """Returns the number of the oldest retained commit, or of the last commit if none is retained."""
+        return min([retained.commit for retained in self.retained_commits], default=self.last_commit)
 
-    def has_older_pin(self) -> bool:
-        """Returns whether a commit before the last one is pinned."""
-        return self.oldest_pinned() != self.last_commit
+    def has_older_retain(self) -> bool:
+        """Returns whether a commit before the last one is retained."""
+        return self.oldest_retained() != self.last_commit
 
     def restore(self, root: bytes) -> None:
         """Loads the commit `root`, and discards all later ones. Raises: `Corruption`, `OSError`."""
@@ -337,7 +337,7 @@ class _Database:
         changed = dict.fromkeys(map(self._place, self.records.written_keys()))
         if self.root and not changed:
             return
-        oldest = self.oldest_pinned()
+        oldest = self.oldest_retained()
         while self.replaced and self.replaced[0][0] <= oldest:
             pages = self.replaced.popleft()[1]
             self._taken[pages.start : pages.stop] = bytes(len(pages))

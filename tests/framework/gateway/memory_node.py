@@ -10,7 +10,7 @@ from dataclasses import replace
 from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
-from raftcache.catalog.metadata import split_slots
+from raftcache.catalog.metadata import divide_slots
 from raftcache.catalog.namespaces import initial_namespaces
 from raftcache.clock import Clock
 from raftcache.config.settings import LimitsSection
@@ -52,7 +52,7 @@ class MemoryNode:
         self.namespaces = initial_namespaces()
         self.clock = clock or ManualClock(monotonic_ns=1_000_000_000)
         self.limits = limits or LimitsSection()
-        self.owners = {ShardId(number): pair for number, pair in enumerate(split_slots(shards), 1)}
+        self.owners = {ShardId(number): pair for number, pair in enumerate(divide_slots(shards), 1)}
         """The range of slots of each shard in the node's shard map."""
         self.machines = {shard: self._new_machine(shard, (pair,)) for shard, pair in self.owners.items()}
         self.submitted: list[list[Request]] = []

@@ -21,7 +21,7 @@ from raftcache.catalog.settings import ClusterSettings
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.controller.balancer.balancer import BUSY_ROUND_MS, PAUSES_PER_SLICE
 from raftcache.controller.balancer.cluster_stats import ClusterStats
-from raftcache.controller.balancer.cluster_view import CannotAct, PreferLeader
+from raftcache.controller.balancer.cluster_view import BalancerBlocked, PreferLeader
 from raftcache.controller.balancer.convert import apply_decisions, build_cluster_view, reported_space
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import plan
@@ -164,7 +164,7 @@ class MetadataCluster:
         while True:
             with self._measure("plan"):
                 taken = list(islice(decisions, PAUSES_PER_SLICE))
-            steps += [each for each in taken if each is not None and not isinstance(each, CannotAct)]
+            steps += [each for each in taken if each is not None and not isinstance(each, BalancerBlocked)]
             if len(taken) < PAUSES_PER_SLICE:
                 break
         self.leader_changes += sum(isinstance(each, PreferLeader) for each in steps)

@@ -10,8 +10,8 @@ from raftcache.catalog.placement import Locality, place_groups
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.controller.balancer.cluster_stats import ClusterStats
 from raftcache.controller.balancer.cluster_view import (
+    BalancerBlocked,
     CancelMove,
-    CannotAct,
     ClusterView,
     Decision,
     MoveReplica,
@@ -78,7 +78,7 @@ class ModelCluster:
         """Runs rounds until the balancer has been idle for longer than its delays, and returns its decisions."""
         decided: list[Decision] = []
         for _ in range(100):
-            if not (steps := [each for each in self.run(7) if not isinstance(each, CannotAct)]):
+            if not (steps := [each for each in self.run(7) if not isinstance(each, BalancerBlocked)]):
                 return decided
             decided += steps
         raise AssertionError(f"it does not come to rest: {decided[-5:]}")

@@ -11,7 +11,7 @@ from raftcache.statemachine.model.collection_records import (
     decode_ranges,
     id_of_root,
     page_prefix,
-    split_page_key,
+    parse_page_key,
 )
 from raftcache.statemachine.model.footprint import node_footprint
 from raftcache.statemachine.model.layout import TABLE_DATA, decode_record, namespace_of, table_end
@@ -93,10 +93,10 @@ def check_pages(machine: StateMachine) -> int:
     for record_key, record in list(machine.table.records.scan(TABLE_DATA, table_end(TABLE_DATA))):
         entry, namespace = decode_record(record_key, record), namespace_of(record_key)
         if namespace == PAGES:
-            prefix, number = split_page_key(entry.key)
+            prefix, number = parse_page_key(entry.key)
             pages.setdefault(prefix, {})[number] = entry.value
         elif namespace == GARBAGE:
-            garbage.setdefault(split_page_key(entry.key)[0], []).extend(decode_ranges(entry.value))
+            garbage.setdefault(parse_page_key(entry.key)[0], []).extend(decode_ranges(entry.value))
         elif entry.root:
             prefix = page_prefix(slot_in(namespace, entry.key), id_of_root(entry.root))
             assert prefix not in roots, f"two keys hold the collection of {entry.key!r}"

@@ -90,7 +90,7 @@ class Shard:
         assert before == (self.machine.revision, self.machine.state_hash, self.machine.record_count)
         return result
 
-    def allot(self, *shares: QuotaShare) -> None:
+    def allocate(self, *shares: QuotaShare) -> None:
         """Gives the shard the namespaces of these quota shares, in addition to the default one."""
         old = self.machine.namespaces.allocation
         listed = {share.namespace.number: share for share in (*FIRST_ALLOCATION.shares, *shares)}

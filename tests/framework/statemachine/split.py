@@ -2,7 +2,7 @@
 
 from raftcache.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -13,7 +13,7 @@ from raftcache.statemachine.operations import (
     Operation,
     Result,
 )
-from raftcache.statemachine.split import CopyBatch, open_commands
+from raftcache.statemachine.split import SplitCopyBatch, open_commands
 from tests.framework.statemachine.shard import TERM
 
 
@@ -26,7 +26,7 @@ def apply_command(machine: StateMachine, operation: Operation) -> Result:
 
 def copy_commands(parent: StateMachine, at: int) -> list[ImportRecords]:
     """Returns one command for each child that copies all its records. `at` is the first slot of the second child."""
-    batch = CopyBatch(parent.table, CopyTracker(), Slot(at))
+    batch = SplitCopyBatch(parent.table, SplitCopyTracker(), Slot(at))
     batch.add_next(1 << 40)
     return [ImportRecords(TERM, 1, parent.revision, part.record_keys, part.records) for part in batch.parts]
 

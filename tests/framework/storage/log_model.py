@@ -15,7 +15,7 @@ from tests.framework.fakes.disk import SimulatedDisk
 
 CLUSTER = ClusterId(11)
 NODE = NodeId(7)
-SMALL = WalConfig(segment_bytes=16 << 10, batch_bytes_max=8 << 10, cache_bytes_max=4 << 10, pinned_bytes_max=64 << 10)
+SMALL = WalConfig(segment_bytes=16 << 10, batch_bytes_max=8 << 10, cache_bytes_max=4 << 10, retained_bytes_max=64 << 10)
 THREE = Configuration((ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 
 

@@ -195,7 +195,7 @@ class Replica:
     def receive(self, snapshot: SnapshotFile) -> SnapshotFile | RaftCacheError:
         """Receives another replica's `snapshot` chunk by chunk, and returns the received file or the error."""
         reader = snapshot.reader()
-        incoming = self.store.copies.begin_incoming(reader.meta, size=reader.size, digest=reader.digest)
+        incoming = self.store.state_copies.begin_incoming(reader.meta, size=reader.size, digest=reader.digest)
         while chunk := reader.chunk():
             incoming.add(chunk)
         reader.close()

@@ -244,7 +244,7 @@ def test_exec_aborts_after_a_watch_that_failed() -> None:
     assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
 
 
-def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
+def test_a_transaction_is_repeated_if_a_fast_path_write_gets_in_between() -> None:
     """The write is proposed when the transaction has read."""
     servers = RedisServers()
     leader = servers.nodes.lead()

@@ -178,7 +178,7 @@ return {loadstring('(', 'n')}
 )
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, kind: str, groups: int) -> None:
-    """A lone command runs as a native operation, and one in a pipeline or MULTI mostly on a view. Both count hits alike."""
+    """A lone command takes its fast path, and one in a pipeline or MULTI mostly on a view. Both count hits alike."""
     draw, wire = random.Random(protocol), RedisServers(shards=2, kind=kind).connect()
 
     def both(*commands: object) -> tuple[bytes, bytes]:

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
-from raftcache.gateway.redis.execution.command_table import READ, WRITE, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import READ, WRITE, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, NO_ARGUMENTS
 from tests.framework.auth import prefix_role
@@ -158,7 +158,11 @@ def test_every_command_is_in_the_matrix(servers: SecuredServers, cluster_port: b
 def test_a_command_that_declares_nothing_gets_the_strictest_right() -> None:
     """Without keys it is for administrators, and with keys a writing command must be allowed to read them too."""
     keyless, writing = RedisCommand("new", "readonly", NO_ARGUMENTS), RedisCommand("new", "write", KEY)
-    assert (Needs.ADMIN, Needs.KEYS, [READ | WRITE]) == (keyless.needs, writing.needs, writing.key_access)
+    assert (RequiredRight.ADMIN, RequiredRight.KEYS, [READ | WRITE]) == (
+        keyless.needs,
+        writing.needs,
+        writing.key_access,
+    )
 
 
 @pytest.mark.parametrize("cluster_port", [pytest.param(False, marks=pytest.mark.slow), True])
@@ -262,10 +266,10 @@ def test_commands_use_only_the_keys_that_they_declare(servers: SecuredServers, m
         monkeypatch.setattr(SlotView, name, spy)
     for arguments, _ in CASES:
         command = wire.connection.client.table.find(arguments)
-        if command.needs is Needs.KEYS and command.serve is None:
+        if command.needs is RequiredRight.KEYS and command.serve is None:
             wire.pipeline(["SET", WORDS["K"], "1", "EX", "50"], ["DEL", WORDS["L"]])
             used.clear()
-            # Two commands together run on the view, and not as native operations.
+            # Two commands together run on the view, and not on their fast paths.
             wire.pipeline("MULTI", arguments, ["TYPE", WORDS["K"]], "EXEC")
             declared = dict(zip(command.keys(arguments), command.key_access * 2, strict=False))
             assert used[:-1], arguments

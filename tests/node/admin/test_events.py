@@ -1,6 +1,6 @@
 """Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
 
-from raftcache.node.admin.event_replication import STORE_EVENTS, EventReplicator, keeper_nodes
+from raftcache.node.admin.event_replication import STORE_EVENTS, EventReplicator, event_peers
 from raftcache.node.status import ProcessFindings
 from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent
 from raftcache.telemetry.journal import BYTES_MAX, EventJournal
@@ -10,13 +10,13 @@ from tests.framework.nodes.metadata import cluster_info
 
 
 class Journals:
-    """Four nodes with journals; three of them are keepers."""
+    """Four nodes with journals; three of them are event peers."""
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
         self.nodes = InProcessCluster(4, init=False)
-        kept = keeper_nodes(self.nodes.init(1))
-        self.keepers = [self.nodes[node] for node in kept]
-        (self.other,) = set(self.nodes) - set(self.keepers)
+        kept = event_peers(self.nodes.init(1))
+        self.peers = [self.nodes[node] for node in kept]
+        (self.other,) = set(self.nodes) - set(self.peers)
         self.of: dict[InProcessNode, EventJournal] = {}
         self._copies: dict[InProcessNode, EventReplicator] = {}
         for node in self.nodes:
@@ -44,9 +44,9 @@ class Journals:
 
 
 def test_a_storm_without_a_quorum_outlives_the_node_that_reported_it() -> None:
-    """A thousand events are copied to the last keeper in one request, and outlive the node that recorded them."""
+    """A thousand events are copied to the last event peer in one request, and outlive the node that recorded them."""
     journals = Journals()
-    last, *lost = journals.keepers
+    last, *lost = journals.peers
     for node in lost:
         node.crash()
     for shard in range(1000):
@@ -58,12 +58,12 @@ def test_a_storm_without_a_quorum_outlives_the_node_that_reported_it() -> None:
 
 
 def test_events_outlive_all_who_first_kept_them() -> None:
-    """A keeper that comes back empty gets the history from the others, and nothing is listed twice."""
+    """An event peer that comes back empty gets the history from the others, and nothing is listed twice."""
     journals = Journals()
     journals.of[journals.other].record("damage_found", {})
     journals.copy(3)
     journals.other.crash()
-    for node in journals.keepers:
+    for node in journals.peers:
         node.crash()
         node.start()
         journals.attach(node)
@@ -73,7 +73,7 @@ def test_events_outlive_all_who_first_kept_them() -> None:
 
 
 def test_a_page_that_gets_lost_is_sent_again() -> None:
-    """Only one page of events is in flight to each keeper, and a lost one is sent again."""
+    """Only one page of events is in flight to each event peer, and a lost one is sent again."""
     journals = Journals()
     journals.nodes.hold_calls = lambda call: call.kind == STORE_EVENTS.number
     journals.of[journals.other].record("disk_low", {})
@@ -81,7 +81,7 @@ def test_a_page_that_gets_lost_is_sent_again() -> None:
     journals.nodes.hold_calls = lambda call: False
     journals.nodes.tick(21)
     journals.copy()
-    assert [1, 1, 1] == [len(journals.of[node].lines()) for node in journals.keepers]
+    assert [1, 1, 1] == [len(journals.of[node].lines()) for node in journals.peers]
 
 
 def test_full_journals_come_to_rest() -> None:

@@ -110,10 +110,10 @@ class Replica:
         self.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
 
     def checkpoint(self) -> StateFile:
-        """Pins the present state for good, and returns it in a copy of the file."""
+        """Retains the present state for good, and returns it in a copy of the file."""
         self.machine.flush()
         self.records.flush()
-        root = self.records.pin().root
+        root = self.records.retain_commit().root
         return StateFile(self.copy(), Checkpoint.of(self.records, format=FORMAT, root=root), TreeRoot.of(root))
 
     def copy(self) -> str:

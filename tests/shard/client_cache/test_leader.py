@@ -6,8 +6,8 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, Overloaded, RecallPending
+from raftcache.shard.client_cache.cached_keys import HOLDERS_MAX
 from raftcache.shard.client_cache.cached_slots import CachedSlots, decode_slots
-from raftcache.shard.client_cache.copy_table import HOLDERS_MAX
 from raftcache.shard.client_cache.delegations import CLIENT_UNSENT_BYTES_MAX
 from raftcache.shard.client_cache.leader import SHRINK_EVERY_NS
 from raftcache.statemachine.model.slots import slot_of

@@ -74,7 +74,7 @@ def test_an_unknown_operation_ends_all_copies() -> None:
 def test_a_write_names_exactly_the_keys_whose_reads_it_changes(operation: op.Operation) -> None:
     """The state machine applies the write, and all keys are read before and after."""
     shard, names = Shard(), [(namespace, key) for namespace in (0, FULL.number) for key in KEYS]
-    shard.allot(QuotaShare(FULL, keys_max=1))
+    shard.allocate(QuotaShare(FULL, keys_max=1))
     shard.run(*[op.Put(key, b"1", namespace=namespace) for namespace, key in names if key != ABSENT])
 
     def read_all() -> list[object]:

@@ -7,7 +7,7 @@ from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntriesReply, EntryKind, LogEntry, RequestVote, VoteReply
 from raftcache.raft.ready import HardState, Ready
-from raftcache.shard.raft_groups.log_reserve import allot_reserve, split_ready
+from raftcache.shard.raft_groups.log_reserve import allocate_reserve, partition_ready
 from raftcache.shard.rpc.messages import PEER_HEALTH
 from raftcache.statemachine.codec import adds_data, encode_batch
 from raftcache.statemachine.model.slots import slot_of
@@ -211,11 +211,11 @@ def test_reserve_goes_to_what_has_no_data_of_clients() -> None:
     put, delete = ready(1, batch(Put(b"k", b"v" * 1000))), ready(2, batch(Delete(b"k")))
     first, after = ready(3, b"", EntryKind.EMPTY), ready(4, batch(Delete(b"k")))
     asks = Ready(5, messages_after_persist=[RequestVote(PEER, ME, Term(2), Index(4), Term(1))])
-    assert {} == allot_reserve([(replica, put), (replica, delete)], 10_000)
-    assert {key: 2} == allot_reserve([(replica, delete), (replica, put)], 10_000)
-    assert {key: 3} == allot_reserve([(replica, each) for each in (put, delete, first, after)], 10_000)
-    assert {key: 5} == allot_reserve([(replica, each) for each in (put, delete, asks)], 10_000)
-    assert {} == allot_reserve([(replica, put), (replica, first)], 1_000)
+    assert {} == allocate_reserve([(replica, put), (replica, delete)], 10_000)
+    assert {key: 2} == allocate_reserve([(replica, delete), (replica, put)], 10_000)
+    assert {key: 3} == allocate_reserve([(replica, each) for each in (put, delete, first, after)], 10_000)
+    assert {key: 5} == allocate_reserve([(replica, each) for each in (put, delete, asks)], 10_000)
+    assert {} == allocate_reserve([(replica, put), (replica, first)], 1_000)
 
 
 def test_acknowledgements_wait_for_the_log_and_votes_do_not() -> None:
@@ -226,10 +226,10 @@ def test_acknowledgements_wait_for_the_log_and_votes_do_not() -> None:
     vote = VoteReply(PEER, ME, Term(2), granted=True, pre=False)
     entry = LogEntry(Term(1), Index(7), EntryKind.EMPTY, b"")
     ready = Ready(9, state, [entry], messages_after_persist=[acknowledged, refused, vote], must_sync=True)
-    now, later = split_ready(ready)
+    now, later = partition_ready(ready)
     assert Ready(0, state, messages_after_persist=[refused, vote]) == now
     assert Ready(9, None, [entry], messages_after_persist=[acknowledged], must_sync=True) == later
-    assert (None, later) == split_ready(later)
+    assert (None, later) == partition_ready(later)
 
 
 def test_data_behind_a_removal_counts_as_data() -> None:

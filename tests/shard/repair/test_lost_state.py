@@ -208,13 +208,13 @@ def test_shard_whose_replicas_are_all_verifying_has_not_lost_its_quorum() -> Non
     assert ({"no_leader", "replica_verifying"}, 0) == (set(findings(nodes)), status(nodes).failure_tolerance)
 
 
-def test_pinned_bytes_are_a_metric() -> None:
-    """The gauge of pinned bytes rises when stored pages are replaced, and falls to 0 at the next checkpoint."""
+def test_retained_bytes_are_a_metric() -> None:
+    """The gauge of retained bytes rises when stored pages are replaced, and falls to 0 at the next checkpoint."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     write(nodes, node, b"v")
     node.engine.flusher.flush(node.replica(), lambda: None)
     nodes.run()
-    assert _sample_replica(node.replica()).pinned_bytes > 0
+    assert _sample_replica(node.replica()).retained_bytes > 0
     checkpoint(nodes, node)
-    assert 0 == _sample_replica(node.replica()).pinned_bytes
+    assert 0 == _sample_replica(node.replica()).retained_bytes

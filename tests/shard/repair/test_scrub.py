@@ -159,7 +159,7 @@ def test_verifier_that_cannot_run_is_reported_and_is_no_damage(monkeypatch: pyte
     assert ([], b"v") == (findings(node), value(nodes, node))
 
 
-def test_check_of_a_checkpoint_pins_nothing() -> None:
+def test_check_of_a_checkpoint_retains_nothing() -> None:
     """A checkpoint that is replaced while it is being verified releases its pages, and the check proves nothing."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
@@ -169,14 +169,14 @@ def test_check_of_a_checkpoint_pins_nothing() -> None:
     state.begin_verification(outcomes.append)
     machine_of(node).flush()
     state.checkpoint_now()
-    assert 1 == len(state._live._database.pins)
+    assert 1 == len(state._live._database.retained_commits)
     nodes.run()
     assert [Unavailable] == [type(outcome) for outcome in outcomes]
 
 
 @pytest.mark.interpreted
 def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If ascending keys arrive faster than they are read, a pinned commit is added up instead, which finds a wrong sum."""
+    """If ascending keys arrive faster than they are read, a retained commit is added up instead, which finds a wrong sum."""
     monkeypatch.setattr("raftcache.statemachine.scrub.STEP_RECORDS", 2)
     nodes = InProcessCluster(1)
     node = nodes.lead()

@@ -16,10 +16,10 @@ def test_neither_a_filling_nor_a_closed_shard_is_copied() -> None:
     node, job = nodes[1], nodes.begin_split()
     nodes.until(lambda: LOWER in node.engine.metadata.shards, "the children")
     with pytest.raises(Unavailable, match="does not serve yet"):
-        administer(nodes, node.administration.backups.copy(1, LOWER, node.node))
+        administer(nodes, node.administration.backups.make_backup_copy(1, LOWER, node.node))
     nodes.end_of(job)
     with pytest.raises(PreconditionFailed) as refusal:
-        administer(nodes, node.administration.backups.copy(1, SHARD, node.node))
+        administer(nodes, node.administration.backups.make_backup_copy(1, SHARD, node.node))
     assert isinstance(refusal.value, ShardWasSplit)
 
 

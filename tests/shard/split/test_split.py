@@ -16,8 +16,8 @@ from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA
 from raftcache.shard.settings import EngineSettings
-from raftcache.shard.split import copy
-from raftcache.shard.split.copy import LAST_STEP_BATCHES
+from raftcache.shard.split import split_copy
+from raftcache.shard.split.split_copy import LAST_STEP_BATCHES
 from raftcache.statemachine.operations import (
     GetResult,
     ImportRecords,
@@ -255,12 +255,12 @@ def test_slow_last_step_is_put_off() -> None:
 @pytest.mark.slow
 def test_last_step_gets_more_time_if_a_child_is_always_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """The split ends although each response of a child takes longer than writes may wait at first."""
-    monkeypatch.setattr(copy, "PAUSE_AGAIN_NS", 0)
+    monkeypatch.setattr(split_copy, "PAUSE_AGAIN_NS", 0)
     nodes = loaded()
     job = nodes.begin_split()
     hold(nodes, is_last_copy)
-    for _ in range(copy.SHORT_PAUSES + 3):
-        nodes.tick(2 * copy.PAUSE_NS // nodes.settings.raft.tick_ns)
+    for _ in range(split_copy.SHORT_PAUSES + 3):
+        nodes.tick(2 * split_copy.PAUSE_NS // nodes.settings.raft.tick_ns)
         release(nodes, for_good=False)
     assert JobState.DONE is nodes.job(job).state
 
@@ -314,7 +314,7 @@ def test_child_that_takes_no_records_ends_the_attempt(monkeypatch: pytest.Monkey
     job = nodes.begin_split()
     hold(nodes, is_copy)
     kept = nodes.ask(nodes.lead(LOWER), Scan(b""), shard=LOWER)
-    monkeypatch.setattr(copy, "STALL_NS", nodes.settings.raft.tick_ns)
+    monkeypatch.setattr(split_copy, "STALL_NS", nodes.settings.raft.tick_ns)
     nodes.until(lambda: kept.request.replied, "the attempt to end", 10)
     assert (1, WrongShard) == (nodes.job(job).retries, type(kept.result))
 
@@ -461,7 +461,7 @@ def test_lost_change_costs_the_split_and_no_data() -> None:
     job = nodes.begin_split()
     hold(nodes, is_copy)
     nodes.put(nodes[1], LOW_KEY, b"new")
-    tracker = nodes.machine(SHARD).table.copy_tracker
+    tracker = nodes.machine(SHARD).table.split_copy_tracker
     assert tracker is not None
     tracker.take_changed(LAST_STEP_BATCHES * nodes[2].engine.settings.split_batch_bytes)
     release(nodes)
@@ -498,7 +498,7 @@ def test_ascending_keys_cannot_outrun_the_copy(rate: str, monkeypatch: pytest.Mo
     """The split ends although a client always adds more keys ahead of the copy's cursor than a batch carries, also if
     `jobs.bytes-per-second` is below the client's rate.
     """
-    monkeypatch.setattr("raftcache.shard.split.copy.SLOW_WRITES_BATCHES", 4)
+    monkeypatch.setattr("raftcache.shard.split.split_copy.SLOW_WRITES_BATCHES", 4)
     nodes = loaded(settings=replace(EngineSettings(), split_batch_bytes=8 << 10))
     set_setting(nodes, "jobs.bytes-per-second", rate)
     job = nodes.begin_split()

@@ -143,7 +143,7 @@ def test_split_does_not_start_a_watcher_that_waits_for_another_shard() -> None:
         call.origin is node and call.kind == FORWARD.number and decode_requests(call.payload, 0)[0] == LOWER
     )
     job = nodes.begin_split(UPPER, 12_000)
-    nodes.until(lambda: any(UPPER in each.engine.splitter.copies for each in nodes), "the split to begin")
+    nodes.until(lambda: any(UPPER in each.engine.splitter.split_copies for each in nodes), "the split to begin")
     stream = Stream(node).watch(position=position)
     nodes.end_of(job)
     write(nodes, b"1")
@@ -214,7 +214,7 @@ def test_waits_for_a_lock_end_with_the_parent() -> None:
     nodes = SplitCluster()
     first, second = (nodes.ask(nodes[1], Lock(HIGH_KEY, 60_000)).result.claim for _ in range(2))
     nodes.begin_split()
-    nodes.until(lambda: SHARD in nodes[LEADER].engine.splitter.copies, "the split to begin")
+    nodes.until(lambda: SHARD in nodes[LEADER].engine.splitter.split_copies, "the split to begin")
     nodes.until(lambda: all(each.voters() for each in nodes[LEADER].engine.metadata.shards.values()), "the children")
     wait = nodes.ask(nodes[3], ObserveLock(HIGH_KEY, second, 60_000))
     nodes.until(lambda: nodes[3].engine.owner(0) == LOWER, "the closing", ticks=3)

@@ -11,7 +11,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
 from raftcache.ids import ShardId
-from raftcache.shard.rpc.messages import MakeCopyRequest
+from raftcache.shard.rpc.messages import MakeBackupCopyRequest
 from raftcache.shard.state import backups
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
@@ -19,7 +19,7 @@ from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.storage.backup.state_copy import BackupCopy
-from raftcache.storage.state import copies
+from raftcache.storage.state import state_copies
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.watch_stream import Stream
 
@@ -30,7 +30,7 @@ DAY_MS = 86_400_000
 @pytest.fixture
 def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
     """A cluster whose backup copies go to a real directory, because its disks are simulated."""
-    monkeypatch.setattr(copies, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
+    monkeypatch.setattr(state_copies, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
     yield (nodes := InProcessCluster(3))
     for node in nodes:
         node.engine.backups.close()
@@ -59,7 +59,7 @@ def follower(nodes: InProcessCluster) -> InProcessNode:
 
 
 def copied(nodes: InProcessCluster, node: InProcessNode, backup: int = BACKUP) -> int:
-    while not (copy := ask(nodes, "copy", SHARD, node.node, backup=backup)[0]):
+    while not (copy := ask(nodes, "make_backup_copy", SHARD, node.node, backup=backup)[0]):
         nodes.tick()
     return copy
 
@@ -77,7 +77,7 @@ def test_a_follower_catches_up_before_it_is_copied(nodes: InProcessCluster) -> N
         deaf.setattr(
             InProcessNode, "take", lambda node, *mail, take=InProcessNode.take: node is late or take(node, *mail)
         )
-        ask(nodes, "copy", SHARD, late.node)
+        ask(nodes, "make_backup_copy", SHARD, late.node)
         nodes.tick(2)
         assert late.replica().raft.applied < index
     copied(nodes, late)
@@ -88,7 +88,7 @@ def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
     """A backup copy and a checkpoint that begin together both complete."""
     node = nodes.lead()
     nodes.put(node, b"k")
-    node.engine.backups.on_copy(MakeCopyRequest(backup=7, shard=SHARD, index_min=0))
+    node.engine.backups.on_make(MakeBackupCopyRequest(backup=7, shard=SHARD, index_min=0))
     node.engine.checkpointer.begin(node.replica())
     nodes.until(lambda: {"backup_copy_taken", "checkpoint_taken"} <= set(node.observer.names()), "both")
 
@@ -109,14 +109,14 @@ def test_a_stuck_disk_leaves_the_backup_to_another_node(
     nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup uses another node if the preferred one's disk is stuck, and later backups do not queue behind it."""
-    monkeypatch.setattr(copies.StateCopies, "begin_backup_copy", lambda *_: None)
-    monkeypatch.setattr(backups, "COPY_NS", 10**8)
+    monkeypatch.setattr(state_copies.StateCopies, "begin_backup_copy", lambda *_: None)
+    monkeypatch.setattr(backups, "BACKUP_COPY_NS", 10**8)
     node = follower(nodes)
     for backup in (BACKUP, BACKUP + 1):
-        ask(nodes, "copy", SHARD, node.node, backup=backup)
+        ask(nodes, "make_backup_copy", SHARD, node.node, backup=backup)
         nodes.tick(20)
         with pytest.raises(PreconditionFailed, match="stuck"):
-            ask(nodes, "copy", SHARD, node.node, backup=backup)
+            ask(nodes, "make_backup_copy", SHARD, node.node, backup=backup)
 
 
 def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -311,8 +311,8 @@ def test_revisions_pass_those_of_an_earlier_restore() -> None:
 
 
 BROKEN = {
-    "raftcache.shard.state.backups.HeldCopy": (
-        lambda replica, _, now_ns, _rate, held=backups.HeldCopy: held(replica, 0, now_ns),
+    "raftcache.shard.state.backups.HeldBackupCopy": (
+        lambda replica, _, now_ns, _rate, held=backups.HeldBackupCopy: held(replica, 0, now_ns),
         test_a_follower_catches_up_before_it_is_copied,
     ),
     "raftcache.shard.routing.router._serves_restore": (

@@ -92,7 +92,7 @@ def two_due(**settings: int) -> tuple[InProcessCluster, InProcessNode]:
 
 
 def test_next_checkpoint_follows_without_a_pause() -> None:
-    """A checkpoint that is due begins as soon as the running one has ended, because pinned pages grow meanwhile."""
+    """A checkpoint that is due begins as soon as the running one has ended, because retained pages grow meanwhile."""
     nodes, node = two_due()
     nodes.tick()
     assert {SHARD, ShardId(2)} <= {event["shard"] for event in node.observer.of("checkpoint_taken")}
@@ -107,30 +107,30 @@ def overwrite(nodes: InProcessCluster, node: InProcessNode, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_pinned_pages_make_a_checkpoint_due() -> None:
-    """A checkpoint is taken when the previous one pins too many pages, however little log there is."""
-    nodes = InProcessCluster(1, memtable_bytes=4_000, pinned_bytes_min=50_000)
+def test_retained_pages_make_a_checkpoint_due() -> None:
+    """A checkpoint is taken when the previous one retains too many pages, however little log there is."""
+    nodes = InProcessCluster(1, memtable_bytes=4_000, retained_bytes_min=50_000)
     node = nodes.lead()
     for _ in range(10):
         overwrite(nodes, node, 20)
-        assert node.replica().state.pinned_bytes() < 100_000
+        assert node.replica().state.retained_bytes() < 100_000
     assert node.engine.checkpointer.checkpoints >= 3
 
 
-def test_large_state_may_pin_an_eighth_of_its_size(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The larger a state is, the more pages its checkpoint may pin before the next one is due."""
+def test_large_state_may_retain_an_eighth_of_its_size(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The larger a state is, the more pages its checkpoint may retain before the next one is due."""
     monkeypatch.setattr(StateStore, "space", lambda self: (80_000_000, 0))
-    nodes = InProcessCluster(1, pinned_bytes_min=1_000)
+    nodes = InProcessCluster(1, retained_bytes_min=1_000)
     node = nodes.lead()
     nodes.put(node, KEY)
-    for pinned, taken in ((7_000_000, False), (10_000_000, True)):
-        monkeypatch.setattr(StateStore, "pinned_bytes", lambda self, pinned=pinned: pinned)
+    for retained, taken in ((7_000_000, False), (10_000_000, True)):
+        monkeypatch.setattr(StateStore, "retained_bytes", lambda self, retained=retained: retained)
         nodes.tick()
         assert taken == bool(begun)
 
 
 def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pinned pages and unflushed writes never take more than a part of the free space, so a flush always fits."""
+    """Retained pages and unflushed writes never take more than a part of the free space, so a flush always fits."""
     monkeypatch.setattr(checkpoints, "LOW_SPACE_BYTES_MIN", 1_000)
     nodes = InProcessCluster(1, disk_free_bytes_min=8_000)
     node = nodes.lead()
@@ -138,12 +138,12 @@ def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.Monk
     assert 0 == node.engine.checkpointer.checkpoints
     node.disk_free = 300_000
     nodes.tick()
-    assert 0 == node.replica().state.pinned_bytes() + node.replica().checkpoint_log_bytes
+    assert 0 == node.replica().state.retained_bytes() + node.replica().checkpoint_log_bytes
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path_part", ["data.mdb", "checkpoint.json.tmp", "checkpoint.json.mirror.tmp"])
-def test_disk_that_fills_while_pages_are_pinned_loses_nothing(path_part: str) -> None:
+def test_disk_that_fills_while_pages_are_retained_loses_nothing(path_part: str) -> None:
     """A full disk is no damage: the only replica of a shard keeps its checkpoint, and has every write afterwards."""
     nodes = InProcessCluster(1, memtable_bytes=4_000)
     node = nodes.lead()
@@ -187,7 +187,7 @@ def test_database_is_synced_between_checkpoints(monkeypatch: pytest.MonkeyPatch)
     node = nodes.lead()
     overwrite(nodes, node, 100)
     nodes.tick()
-    assert node.replica().state.unsynced_bytes() < 30_000 < node.replica().state.pinned_bytes()
+    assert node.replica().state.unsynced_bytes() < 30_000 < node.replica().state.retained_bytes()
     node.disk.inject("fdatasync", errno.EIO, path_part="data.mdb")
     for number in range(40):
         nodes.put(node, b"k%d" % number, bytes(1_000))
@@ -196,7 +196,7 @@ def test_database_is_synced_between_checkpoints(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_idle_database_gets_the_checkpoint_that_lets_it_close(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A database that waits for a checkpoint so that it can be closed gets one, however little it has pinned."""
+    """A database that waits for a checkpoint so that it can be closed gets one, however little it has retained."""
     profile = EngineProfile(closes_when_idle=True)
     monkeypatch.setattr(nodes_module, "simulated_state_store", partial(simulated_state_store, profile=profile))
     nodes = InProcessCluster(1, memtable_bytes=1)
@@ -227,8 +227,8 @@ def test_database_that_is_being_read_asks_for_no_checkpoint(request_name: str, m
 @pytest.mark.slow
 @pytest.mark.parametrize("restarted", [False, True])
 def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Idle shards are compacted when their few entries pin the oldest segment of a busy shard's log."""
-    small = {"batch_bytes_max": 4 << 10, "cache_bytes_max": 64 << 10, "pinned_bytes_max": 4 << 10}
+    """Idle shards are compacted when their few entries retain the oldest segment of a busy shard's log."""
+    small = {"batch_bytes_max": 4 << 10, "cache_bytes_max": 64 << 10, "retained_bytes_max": 4 << 10}
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10, **small))
     limits = {"log_bytes_per_checkpoint": 8 << 10, "trailing_log_bytes": 4 << 10, "log_bytes_max": 64 << 10}
     nodes = InProcessCluster(1, shards=8, disk_free_bytes_min=0, **limits)
@@ -269,7 +269,7 @@ def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the replica that pins the oldest segment drops its tail for lagging followers, and the others keep
+    """Only the replica that retains the oldest segment drops its tail for lagging followers, and the others keep
     theirs.
     """
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10))

@@ -95,7 +95,7 @@ def test_compaction_may_use_the_reserve_of_the_disk() -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     fill_and_empty(nodes, node)
-    node.replica().state.copies._config = StateConfig(copy_bytes_per_second=0, free_bytes_min=1 << 20)
+    node.replica().state.state_copies._config = StateConfig(copy_bytes_per_second=0, free_bytes_min=1 << 20)
     node.disk.capacity_bytes = node.disk.used_bytes() + (1 << 19)
     nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")
     assert file_bytes(node) < 20_000

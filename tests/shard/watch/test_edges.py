@@ -121,7 +121,7 @@ def test_the_position_of_an_event_covers_it() -> None:
 def test_a_page_is_cut_between_revisions() -> None:
     """A history page is split only between revisions, never inside one."""
     changes = [Change(ChangeKind.PUT, 0, b"k", revision, None, bytes(PAGE_BYTES)) for revision in (1, 1, 3)]
-    assert [HistoryPage(0, 1, changes[:2]), HistoryPage(1, 4, changes[2:])] == HistoryPage(0, 4, changes).split()
+    assert [HistoryPage(0, 1, changes[:2]), HistoryPage(1, 4, changes[2:])] == HistoryPage(0, 4, changes).parts()
 
 
 @pytest.mark.slow

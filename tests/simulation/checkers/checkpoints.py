@@ -1,11 +1,11 @@
 """Checks the rules of checkpoints on one node's disk, at the moment at which each could be broken.
 
-    pinned pages        no page is written while a manifest that may survive a power cut names a commit that uses it
+    retained pages        no page is written while a manifest that may survive a power cut names a commit that uses it
     checkpoint          a manifest names a whole, synced state, and no state is damaged unless a fault has done that
     log compaction      the log is compacted only up to a checkpoint that both durable copies of the manifest name
     unverified state    a damaged commit is never opened
     refused state       a refused database is never opened again
-    pinned bytes        only the checkpoint and running background work hold pins, and an overdue checkpoint is taken
+    retained bytes        only the checkpoint and running background work retain commits, and an overdue checkpoint is taken
 
 `liveness` checks that a shard recovers from the loss of a state.
 """
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from raftcache.errors import Corruption
 from raftcache.ids import ReplicaId
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.state.checkpoints import PINNED_DIVISOR
+from raftcache.shard.state.checkpoints import RETAINED_DIVISOR
 from raftcache.statemachine.model.records import Records
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import parent_of
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class CheckpointChecker:
-    """Watches the manifests, pages and pins of one node's replicas, across the node's restarts."""
+    """Watches the manifests, pages and retained commits of one node's replicas, across the node's restarts."""
 
     def __init__(self, node: SimulatedNode) -> None:
         self.refused: set[str] = set()
@@ -101,14 +101,14 @@ class CheckpointChecker:
         return pages
 
     def overdue(self) -> list[str]:
-        """Returns a message for each replica whose pins hold more bytes than make a checkpoint due."""
+        """Returns a message for each replica whose retained commits hold more bytes than make a checkpoint due."""
         engine, found = self._node.engine, []
         for replica in engine.replicas.values() if engine is not None else ():
             live = replica.state._live
             if engine is not None and replica.state._records is not None and isinstance(live, PagedEngine):
-                limit = max(engine.settings.pinned_bytes_min, live.space()[0] // PINNED_DIVISOR)
-                if live.pinned_bytes() > limit:
-                    found.append(f"replica {replica.replica_id} pins {live.pinned_bytes()} bytes, at most {limit}")
+                limit = max(engine.settings.retained_bytes_min, live.space()[0] // RETAINED_DIVISOR)
+                if live.retained_bytes() > limit:
+                    found.append(f"replica {replica.replica_id} retains {live.retained_bytes()} bytes, at most {limit}")
         return found
 
     def is_intact(self, directory: str) -> bool:
@@ -182,13 +182,14 @@ class CheckedEngine(PagedEngine):
         engine = self._node.engine
         for replica in engine.replicas.values() if engine is not None else ():
             tasks = len(replica.state._tasks._running)
-            if replica.state._live is self and self.pin_count() > 1 + tasks:
+            if replica.state._live is self and self.reference_count() > 1 + tasks:
                 self._checker.fail(
-                    "pinned bytes", f"{replica.state.directory} has {self.pin_count()} pins and {tasks} running tasks"
+                    "retained bytes",
+                    f"{replica.state.directory} has {self.reference_count()} retains and {tasks} running tasks",
                 )
 
     def before_write(self, path: str, pages: range) -> None:
         if self._protected is None:
             self._protected = self._checker.protected_pages(path)
         if not self._protected.isdisjoint(pages):
-            self._checker.fail("pinned pages", f"{pages} of {path} is written, and a manifest still names it")
+            self._checker.fail("retained pages", f"{pages} of {path} is written, and a manifest still names it")

@@ -147,7 +147,7 @@ class SplitChecker:
         if self.metadata is not None and engine.metadata.epoch > self.metadata.epoch:
             self.metadata = engine.metadata
             self._check_metadata(node, engine.metadata)
-        for copy in engine.splitter.copies.values():
+        for copy in engine.splitter.split_copies.values():
             if copy._gate.blocks_all:
                 step = "closing" if copy._is_closing else "paused" if copy._compared is None else "comparing"
                 self._reach(step, node, copy.split.first_child, copy._pauses)

@@ -1063,7 +1063,7 @@ def _with_varied_states(plan: Plan) -> Plan:
     task_ms_max = draw.choice([0, 5, 50, 300])
     return replace(
         plan,
-        settings=replace(plan.settings, pinned_bytes_min=draw.choice([8 << 10, 64 << 10, 32 << 20])),
+        settings=replace(plan.settings, retained_bytes_min=draw.choice([8 << 10, 64 << 10, 32 << 20])),
         task_ms_max=task_ms_max,
         verification_ms_max=draw.choice([0, 50, 1_500]) if task_ms_max else 0,
         compacts=draw.random() < 0.3,

@@ -19,14 +19,14 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
     ("bug", "invariant", "first_seed"),
     [
         ("checkpoint_not_synced", "checkpoint", 1),
-        ("old_pin_released_early", "pinned pages", 3),
-        ("opened_without_a_pin", "pinned pages", 1),
+        ("old_checkpoint_released_early", "retained pages", 3),
+        ("opened_without_retaining", "retained pages", 1),
         ("root_read_after_the_sync", "checkpoint", 1),
         ("served_before_verification", "unverified state", 2),
         ("log_compacted_before_the_manifest", "log compaction", 1),
-        ("directory_not_synced_at_start", "pinned pages", 9),
+        ("directory_not_synced_at_start", "retained pages", 9),
         ("refusal_not_stored", "refused state", 2),
-        ("snapshot_keeps_its_pin", "pinned bytes", 2),
+        ("snapshot_never_releases", "retained bytes", 2),
         ("log_not_offered", "liveness", 8),
     ],
 )

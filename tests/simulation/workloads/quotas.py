@@ -40,7 +40,7 @@ class QuotaWorkload(Feature):
     def start(self) -> None:
         self._stories: dict[int, NamespaceHistory] = {}
         self._written = 0
-        self._allotments: dict[ShardId, QuotaAllocation] = {}
+        self._allocations: dict[ShardId, QuotaAllocation] = {}
         self.world.checker.on_applied.append(self._check_shares)
         self.later(100, self._replace)
         self.later(100, self._burst)
@@ -57,12 +57,12 @@ class QuotaWorkload(Feature):
         ]
 
     def _check_shares(self, machine: StateMachine) -> None:
-        if machine.namespaces.allocation.stamp <= self._allotments.get(machine.shard, FIRST_ALLOCATION).stamp:
+        if machine.namespaces.allocation.stamp <= self._allocations.get(machine.shard, FIRST_ALLOCATION).stamp:
             return
-        self._allotments[machine.shard] = machine.namespaces.allocation
+        self._allocations[machine.shard] = machine.namespaces.allocation
         # The checker of splits may not have seen yet that this shard's parent is closed.
         closed = {*self.world.splits.closed, machine.ownership.parent}
-        shares = [share for shard, each in self._allotments.items() if shard not in closed for share in each.shares]
+        shares = [share for shard, each in self._allocations.items() if shard not in closed for share in each.shares]
         for number in self._stories:
             parts = [share.keys_max for share in shares if share.namespace.number == number]
             if sum(parts) > KEYS_MAX:

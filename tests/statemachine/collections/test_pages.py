@@ -59,7 +59,9 @@ class HashShard(LeasingShard):
         self.limit(UNLIMITED)
 
     def limit(self, bytes_max: int, eviction: Eviction = Eviction.NONE) -> None:
-        self.allot(QuotaShare(Namespace(OURS, "ours", bytes_max, UNLIMITED, eviction=eviction), bytes_max, UNLIMITED))
+        self.allocate(
+            QuotaShare(Namespace(OURS, "ours", bytes_max, UNLIMITED, eviction=eviction), bytes_max, UNLIMITED)
+        )
 
     def prepare(
         self, key: bytes, added: range = range(0), removed: range = range(0), *, target: bytes = b""
@@ -112,7 +114,7 @@ def evict(shard: HashShard, key: bytes) -> None:
 
 
 def purge(shard: HashShard, key: bytes) -> None:
-    shard.allot()
+    shard.allocate()
     shard.one(Purge(TERM, shard.machine.first_keys(OURS, 1), OURS))
 
 

@@ -8,10 +8,10 @@ import pytest
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.checksums import EXTEND_RECORDS, KEPT_BYTES
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan, Touch
-from raftcache.statemachine.split import CopyBatch
+from raftcache.statemachine.split import SplitCopyBatch
 from tests.framework.statemachine.shard import TERM, Shard
 
 KEYS = [b"k%04d" % number for number in range(2 * EXTEND_RECORDS + 10)]
@@ -26,7 +26,7 @@ USES: dict[str, Callable[[Shard], object]] = {
     "increment": lambda shard: shard.one(Increment(KEY, 1)),
     "delete": lambda shard: shard.one(Delete(KEY)),
     "expiry": lambda shard: shard.run(Expire(TERM, [KEY]), at_ms=10),
-    "split": lambda shard: CopyBatch(shard.machine.table, CopyTracker(), Slot(1)).add_next(1 << 20),
+    "split": lambda shard: SplitCopyBatch(shard.machine.table, SplitCopyTracker(), Slot(1)).add_next(1 << 20),
 }
 
 

@@ -100,7 +100,7 @@ def test_a_follower_keeps_the_order_of_its_leader() -> None:
             follower.on_evicted(victim)
     assert list(leader.queues.walk()) == list(follower.queues.walk())
     for key in leader.queues.walk():
-        copy.add_copied(key, leader.score(key))
+        copy.add_from_peer(key, leader.score(key))
     assert leader.victims(100) == follower.victims(100) == copy.victims(100)
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.copy_tracker import CopyTracker
 from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, BLOCK_KEYS_MAX, Fingerprints
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import FINGERPRINTS_AT_ONCE, StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import (
@@ -23,7 +23,7 @@ from raftcache.statemachine.operations import (
     Scan,
     Transaction,
 )
-from raftcache.statemachine.split import CopyBatch
+from raftcache.statemachine.split import SplitCopyBatch
 from raftcache.statemachine.tables.changes import ChangeKind
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import Shard
@@ -191,7 +191,7 @@ def test_a_large_state_is_covered_step_by_step() -> None:
 @pytest.mark.parametrize("use", ["garbage collection", "random key", "split", "split of a change", "import", "removal"])
 def test_background_work_notices_a_hidden_key(use: str) -> None:
     """It raises `Corruption`, so that the replica is repaired instead of working on without the key."""
-    shard, tracker, stored = Shard(), CopyTracker(), DEFAULT_PREFIX + b"k"
+    shard, tracker, stored = Shard(), SplitCopyTracker(), DEFAULT_PREFIX + b"k"
     shard.one(Put(b"k", b"v"))
     shard.records.delete(stored)
     table = shard.machine.table
@@ -201,8 +201,8 @@ def test_background_work_notices_a_hidden_key(use: str) -> None:
     uses = {
         "garbage collection": lambda: shard.machine.first_keys(0, 10),
         "random key": lambda: PickKey(0).read(table),
-        "split": lambda: CopyBatch(table, tracker, Slot(1)).add_next(1 << 20),
-        "split of a change": lambda: CopyBatch(table, tracker, Slot(1)).add_changed(1 << 20),
+        "split": lambda: SplitCopyBatch(table, tracker, Slot(1)).add_next(1 << 20),
+        "split of a change": lambda: SplitCopyBatch(table, tracker, Slot(1)).add_changed(1 << 20),
         "import": lambda: table.import_record(stored, None),
         "removal": lambda: table.discard(b"k", 0, ChangeKind.EXPIRED),
     }

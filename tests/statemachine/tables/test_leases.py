@@ -198,14 +198,14 @@ def test_the_keys_of_a_lease_vanish_at_one_revision(how: str) -> None:
 
 
 def test_a_read_knows_that_it_hid_a_lease_by_its_estimate() -> None:
-    """A read sets `hid_early` when it hides a lease that has expired only by the estimated time."""
+    """A read sets `read_hid_expired_key` when it hides a lease that has expired only by the estimated time."""
     shard = LeasingShard()
     lease = shard.ask(Lock(b"t", 10)).claim
     shard.ask(Put(b"t", b"", lease=lease))
     for read in (Get(b"t"), GetLease(lease), ObserveLock(b"t"), Scan(b"", None)):
         for now_ms in (9, 10):
             shard.machine.read(read, slot_of(b"t"), now_ms)
-            assert (now_ms == 10) == shard.machine.hid_early
+            assert (now_ms == 10) == shard.machine.read_hid_expired_key
 
 
 def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
@@ -225,14 +225,14 @@ def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
 def test_a_leased_key_outlasts_eviction_and_the_default_ttl() -> None:
     """A leased key is exempt from eviction and the default TTL, and leaves its lease when its namespace is dropped."""
     shard, cache = LeasingShard(), Namespace(16, "cache", keys_max=9, eviction=Eviction.LRU, default_ttl_ms=5)
-    shard.allot(QuotaShare(cache, keys_max=9))
+    shard.allocate(QuotaShare(cache, keys_max=9))
     lease = shard.ask(Lock(b"t", 100)).claim
     shard.run(Put(b"t", b"", lease=lease), Put(b"t", b"", lease=lease, namespace=16), Put(b"u", b"", namespace=16))
-    shard.allot(QuotaShare(cache, keys_max=0))
+    shard.allocate(QuotaShare(cache, keys_max=0))
     shard.ask(Evict(TERM, [b"t", b"u"], 16, shard.machine.revision))
     shard.pass_time(50)
     assert (1, [b"t", b"t"]) == (shard.machine.keys_in(16), shard.ask(GetLease(lease)).keys)
-    shard.allot()
+    shard.allocate()
     assert [b"t"] == shard.ask(GetLease(lease)).keys
     shard.ask(RevokeLease(lease))
     assert 0 == shard.machine.record_count
@@ -322,10 +322,10 @@ def test_a_fence_stands_for_30_days() -> None:
 def test_dropping_a_namespace_ends_its_locks_and_fences() -> None:
     """A lock of a dropped namespace cannot be renewed, and a new namespace of that name starts without locks or fences."""
     shard = LeasingShard()
-    shard.allot(QuotaShare(Namespace(16, "app")))
+    shard.allocate(QuotaShare(Namespace(16, "app")))
     claim = shard.ask(Lock(b"t", 10, namespace=16)).claim
     shard.ask(Delete(b"t", guard(b"t", b"t", 2**62), namespace=16))
-    shard.allot(QuotaShare(Namespace(17, "app")))
+    shard.allocate(QuotaShare(Namespace(17, "app")))
     assert "LEASE_EXPIRED" == reason_of(shard.ask(KeepAlive(claim)))
     assert "NAMESPACE_CHANGED" == reason_of(shard.ask(Lock(b"t", 10, namespace=16)))
     assert 0 == shard.ask(Lock(b"t", 10, namespace=17)).waiting
@@ -338,10 +338,10 @@ def test_dropping_a_namespace_ends_its_locks_and_fences() -> None:
 def test_a_restored_fence_follows_the_name_of_its_namespace() -> None:
     """A fence holds after a restore that gives its namespace another number, and not in the one with the old number."""
     old, new = LeasingShard(), LeasingShard()
-    old.allot(QuotaShare(Namespace(17, "app")))
+    old.allocate(QuotaShare(Namespace(17, "app")))
     old.ask(Delete(b"t", guard(b"t", b"lock", 2), namespace=17))
     (key,) = old.machine.first_keys(FENCES, 2)
-    new.allot(QuotaShare(Namespace(16, "app")), QuotaShare(Namespace(17, "other")))
+    new.allocate(QuotaShare(Namespace(16, "app")), QuotaShare(Namespace(17, "other")))
     new.ask(Restore(RESTORED_MIN, [SavedKey(key, old.machine.table.get(key, FENCES).value)], FENCES))
     late = [Delete(b"t", guard(b"t", b"lock", 1), namespace=number) for number in (16, 17)]
     assert ["FENCED", ""] == [reason_of(new.ask(delete)) for delete in late]
@@ -350,7 +350,7 @@ def test_a_restored_fence_follows_the_name_of_its_namespace() -> None:
 def test_a_fence_of_release_0_3_holds_in_every_namespace() -> None:
     """A fence from a backup of release 0.3, whose locks had no namespace, refuses older tokens everywhere."""
     shard = LeasingShard()
-    shard.allot(QuotaShare(Namespace(16, "app")))
+    shard.allocate(QuotaShare(Namespace(16, "app")))
     saved = SavedKey(tag_of(slot_of(b"t")) + xxh3_128_digest(b"lock"), (2).to_bytes(8, "big"))
     shard.ask(Restore(RESTORED_MIN, [saved], FENCES))
     for namespace in (0, 16):

@@ -118,9 +118,9 @@ def test_long_keys_are_evicted_in_order_and_purged() -> None:
     assert [keys[0], keys[2], keys[3]] == cache.held(keys)
 
     shard = Shard()
-    shard.allot(QuotaShare(Namespace(CACHE, "cache")))
+    shard.allocate(QuotaShare(Namespace(CACHE, "cache")))
     shard.one(Put(ONE, b"v", namespace=CACHE))
-    shard.allot()
+    shard.allocate()
     shard.one(Purge(TERM, shard.machine.first_keys(CACHE, 9), CACHE))
     assert 0 == shard.machine.record_count
 

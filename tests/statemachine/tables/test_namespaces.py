@@ -92,7 +92,7 @@ class Quotas(RuleBasedStateMachine):
     @rule(bytes_max=st.sampled_from([0, 300, 700, 5000, UNLIMITED]), keys_max=st.sampled_from([0, 1, 3, UNLIMITED]))
     def limit(self, bytes_max: int, keys_max: int) -> None:
         self.bytes_max, self.keys_max = bytes_max, keys_max
-        self.shard.allot(QuotaShare(Namespace(OURS, "ours"), bytes_max, keys_max))
+        self.shard.allocate(QuotaShare(Namespace(OURS, "ours"), bytes_max, keys_max))
 
     @rule(key=KEYS, value=VALUES, ttl_ms=st.sampled_from([0, 1000]))
     def put(self, key: bytes, value: bytes, ttl_ms: int) -> None:
@@ -142,7 +142,7 @@ TestQuotas.settings = settings(stateful_step_count=15)
 def test_the_default_ttl_is_for_writes_that_name_none() -> None:
     """A namespace's default TTL applies to every kind of write without a TTL, and only in that namespace."""
     shard = Shard()
-    shard.allot(whole(default_ttl_ms=500))
+    shard.allocate(whole(default_ttl_ms=500))
     shard.run(
         Put(b"a", b"", namespace=OURS),
         PutMany([b"b"], [b""], namespace=OURS),
@@ -158,7 +158,7 @@ def test_the_default_ttl_is_for_writes_that_name_none() -> None:
 def test_with_eviction_only_what_can_never_fit_is_refused() -> None:
     """A namespace with eviction refuses only a value that is larger than its whole quota."""
     shard = Shard()
-    shard.allot(whole(1000, eviction=Eviction.LRU))
+    shard.allocate(whole(1000, eviction=Eviction.LRU))
     assert () == shard.one(PutMany([b"a", b"b", b"c"], [bytes(500)] * 3, namespace=OURS)).refused
     assert "ours is limited to 1000 bytes" in shard.refused(Put(b"a", bytes(900), namespace=OURS)).message
 
@@ -170,7 +170,7 @@ def test_a_write_that_came_before_its_namespace_may_be_repeated() -> None:
     shard = Shard()
     put, stamp = Put(b"k", b"v", namespace=OURS), SessionStamp(shard.open(), 1, 1)
     assert "UNAVAILABLE" == shard.refused(put, stamp).reason
-    shard.allot(whole())
+    shard.allocate(whole())
     assert isinstance(shard.one(put, stamp), WriteResult)
 
 
@@ -194,7 +194,7 @@ def test_a_write_that_came_before_its_namespace_may_be_repeated() -> None:
 def test_a_renamed_namespace_refuses_requests_from_before_the_rename(operation: Operation) -> None:
     """Each kind of operation has a check of its own, which also holds after a restart."""
     shard, slot = Shard(), slot_for(operation)
-    shard.allot(QuotaShare(Namespace(RENAMED, "renamed", renamed_epoch=5)))
+    shard.allocate(QuotaShare(Namespace(RENAMED, "renamed", renamed_epoch=5)))
     shard.reload()
 
     def refusal(epoch: int) -> str:
@@ -211,7 +211,7 @@ def test_a_renamed_namespace_refuses_requests_from_before_the_rename(operation: 
 def test_the_count_of_changes_survives_a_restart() -> None:
     """A conversion compares it, and may get it from any replica."""
     shard = Shard()
-    shard.allot(whole())
+    shard.allocate(whole())
     shard.run(Put(b"k", b"v", namespace=OURS), Delete(b"k", namespace=OURS))
     shard.reload()
     assert 2 == shard.machine.namespaces.stats[OURS].changes
@@ -222,9 +222,9 @@ def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:
     dropped.
     """
     shard = Shard()
-    shard.allot(whole())
+    shard.allocate(whole())
     shard.run(Put(b"k", b"v", namespace=OURS), Purge(TERM, [b"k"], OURS))
-    shard.allot()
+    shard.allocate()
     shard.reload()
     refusals = [
         shard.refused(Put(b"k", b"late", namespace=OURS)),

@@ -193,7 +193,7 @@ def test_a_write_that_got_wrong_shard_is_never_applied() -> None:
     """The client repeats it in another session, so a late attempt must fail even if its key's slot has changed."""
     slot, pinned = slot_of(b"n"), PINNED | 16
     shard = Shard(ranges=((slot, Slot(slot + 1)),))
-    shard.allot(QuotaShare(Namespace(pinned, "pinned")))
+    shard.allocate(QuotaShare(Namespace(pinned, "pinned")))
     stamp = SessionStamp(shard.open(), 1, 1)
     assert "WRONG_SHARD" == shard.refused(Increment(b"n", namespace=pinned), stamp).reason
     shard.reload()

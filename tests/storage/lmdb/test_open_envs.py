@@ -55,8 +55,8 @@ def test_sweep_spares_a_state_that_is_used(states: list[LmdbRecords], monkeypatc
 
 
 def test_state_stays_open_while_it_is_copied(states: list[LmdbRecords]) -> None:
-    """A state is not closed while anybody besides the owner of the checkpoint holds its pinned commit."""
-    checkpoint = states[0].pin()
+    """A state is not closed while anybody besides the owner of the checkpoint holds its retained commit."""
+    checkpoint = states[0].retain_commit()
     checkpoint.retain()
     assert [False, False] == [states[0].suspend_if_idle() for _ in range(2)]
     checkpoint.release()

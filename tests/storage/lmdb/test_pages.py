@@ -13,18 +13,18 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.storage.lmdb.pages import CommitReader, MetaPage, restore_root
-from raftcache.storage.lmdb.records import LmdbPin, LmdbRecords
+from raftcache.storage.lmdb.records import LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE
 from tests.framework.storage.lmdb_files import CONFIG, Contents, read_all, write_at_random, write_sample
 
 
 def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
-    """Checks every commit of a random workload with pins, copies and restarts, and returns the rare cases it met."""
+    """Checks every commit of a random workload with checkpoints, copies and restarts, and returns the rare cases it met."""
     draw, path, records = Random(seed), directory / DATA_FILE, LmdbRecords(directory, CONFIG)
     model: Contents = {b"first": b""}
     records.put(b"first", b"")
     records.flush()
-    pin, pinned, met = records.pin(), dict(model), set()
+    retained, content, met = records.retain_commit(), dict(model), set()
     for _ in range(commits):
         for _ in range(draw.choice([1, 1, 3])):
             write_at_random(records, model, draw)
@@ -36,14 +36,14 @@ def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
             assert records.get(lo) == reader.get(lo)
             met |= rare_cases(reader.meta, path)
         if draw.random() < 0.4:
-            assert pinned == read_all(path, pin.root)
+            assert content == read_all(path, retained.root)
             if draw.random() < 0.3:
-                assert pinned == copied(pin, directory / "copy")
+                assert content == copied(retained, directory / "copy")
                 records.close()
                 with path.open("r+b") as file:
-                    restore_root(file.fileno(), pin.root)
-                records, model = LmdbRecords(directory, CONFIG), dict(pinned)
-            previous, pin, pinned = pin, records.pin(), dict(model)
+                    restore_root(file.fileno(), retained.root)
+                records, model = LmdbRecords(directory, CONFIG), dict(content)
+            previous, retained, content = retained, records.retain_commit(), dict(model)
             previous.release()
     records.close()
     return met
@@ -59,9 +59,9 @@ def rare_cases(meta: MetaPage, path: Path) -> set[str]:
     return {name for name, found in cases.items() if found}
 
 
-def copied(pin: LmdbPin, path: Path) -> Contents:
+def copied(retained: LmdbRetainedCommit, path: Path) -> Contents:
     with path.open("wb") as file:
-        pin.stream_to(file.write)  # type: ignore[arg-type] # its result is ignored
+        retained.stream_to(file.write)  # type: ignore[arg-type] # its result is ignored
     return read_all(path)
 
 
@@ -69,18 +69,18 @@ def copied(pin: LmdbPin, path: Path) -> Contents:
     "seeds", [pytest.param(range(3), marks=pytest.mark.slow), pytest.param(range(3, 20), marks=pytest.mark.long)]
 )
 def test_no_intact_file_is_rejected(tmp_path_factory: pytest.TempPathFactory, seeds: range) -> None:
-    """Every commit, pinned commit and copy of random workloads is accepted, and reads as it does through LMDB."""
+    """Every commit, retained commit and copy of random workloads is accepted, and reads as it does through LMDB."""
     met = set().union(*(run_workload(tmp_path_factory.mktemp(f"seed{seed}-"), seed, 40) for seed in seeds))
 
     assert {"short file", "no records", "three levels", "large record of the free list"} == met
 
 
 def test_free_list_with_several_levels_is_accepted_and_counted(tmp_path: Path) -> None:
-    """Under a pin, every page of the file is either in use or counted by `replaced_bytes`, however long the list."""
+    """While a commit is retained, every page of the file is either in use or counted by `replaced_bytes`, however long the list."""
     records = LmdbRecords(tmp_path, CONFIG)
     records.put(b"0", b"")
     records.flush()
-    records.pin()
+    records.retain_commit()
     for number in range(300):
         records.put(b"%d" % (number % 50), bytes(number * 37 % 9_000))
         records.flush()
@@ -93,14 +93,14 @@ def test_free_list_with_several_levels_is_accepted_and_counted(tmp_path: Path) -
 
 
 def test_replaced_bytes_counts_each_commit_once_while_pages_are_reused(tmp_path: Path) -> None:
-    """Replacing a value of ten pages adds those, its leaf and the free list's leaf, as the pin moves on."""
+    """Replacing a value of ten pages adds those, its leaf and the free list's leaf, as the retained commit moves on."""
     records = LmdbRecords(tmp_path, CONFIG)
-    pin, totals = records.pin(), []
+    retained, totals = records.retain_commit(), []
     for _ in range(12):
         records.put(b"key", bytes(10 * PAGESIZE - 100))
         records.flush()
         totals.append(records.replaced_bytes() // PAGESIZE)
-        previous, pin = pin, records.pin()
+        previous, retained = retained, records.retain_commit()
         previous.release()
 
     assert [0, *range(11, 140, 12)] == totals

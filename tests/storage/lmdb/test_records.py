@@ -141,8 +141,8 @@ def test_file_that_is_no_environment_is_lost_state(tmp_path: Path) -> None:
         LmdbRecords(tmp_path, LARGE)
 
 
-def test_pinned_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) -> None:
-    """A copy that is drawn late, in another thread, holds what was committed when it was pinned, and nothing else."""
+def test_retained_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) -> None:
+    """A copy that is drawn late, in another thread, holds what was committed when it was retained, and nothing else."""
     (tmp_path / "live").mkdir()
     records = LmdbRecords(tmp_path / "live", LARGE)
     expected = {b"%05d" % number: b"old" for number in range(5000)}
@@ -150,7 +150,7 @@ def test_pinned_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) 
         records.put(key, value)
     records.flush()
     records.put(b"uncommitted", b"x")
-    copy = records.pin()
+    copy = records.retain_commit()
     for round_ in range(3):
         for key in expected:
             records.put(key, b"new%d" % round_)
@@ -170,7 +170,7 @@ def test_pinned_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) 
 def test_released_copy_lets_pages_be_reused(tmp_path: Path) -> None:
     """Without a reader the same keys rewritten again and again stay within a few times their size."""
     records = LmdbRecords(tmp_path, LARGE)
-    copy = records.pin()
+    copy = records.retain_commit()
     copy.release()
     for _ in range(50):
         for number in range(500):
@@ -203,14 +203,14 @@ def test_key_hidden_by_a_damaged_separator_is_found_missing(tmp_path: Path) -> N
 
 
 def test_a_copy_that_cannot_be_begun_is_a_lost_state(records: LmdbRecords) -> None:
-    """Pinning more copies than LMDB has reader slots raises `StateLost`, not an LMDB error."""
-    pinned = []
+    """Retaining more copies than LMDB has reader slots raises `StateLost`, not an LMDB error."""
+    retained = []
     try:
-        with pytest.raises(StateLost, match="pin failed"):
+        with pytest.raises(StateLost, match="retain failed"):
             for _ in range(1000):
-                pinned.append(records.pin())  # noqa: PERF401 - it ends with the error
+                retained.append(records.retain_commit())  # noqa: PERF401 - it ends with the error
     finally:
-        for copy in pinned:
+        for copy in retained:
             copy.release()
 
 

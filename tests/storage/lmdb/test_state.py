@@ -20,7 +20,7 @@ from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.pages import CommitReader, MetaPage, read_root
-from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
 from tests.framework.processes.cluster import wait_until
@@ -46,7 +46,7 @@ def closed_large_state(home: Home) -> Replica:
 
 
 def rewrite(replica: Replica, commits: int) -> None:
-    """Commits new values for the same 20 keys so many times, so that unpinned pages are reused."""
+    """Commits new values for the same 20 keys so many times, so that released pages are reused."""
     for number in range(commits):
         replica.put_many({b"key%d" % key: b"%03d" % number * 300 for key in range(20)})
         replica.commit()
@@ -201,7 +201,7 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
 
 @pytest.mark.slow
 def test_map_grows_with_the_state(home: Home) -> None:
-    """A state grows to many times its first map, and its checkpoint stays pinned each time that it is reopened."""
+    """A state grows to many times its first map, and its checkpoint stays retained each time that it is reopened."""
     replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=1 << 20)).bootstrap()
     growths = 0
     for number in range(60):
@@ -245,7 +245,7 @@ def test_deleted_records_make_space_at_once(home: Home) -> None:
 
 
 def test_state_rewritten_during_its_copy_is_not_lost(tmp_path: Path) -> None:
-    """A copy that pins so many pages that the map would fill up is abandoned, and the state survives."""
+    """A copy that retains so many pages that the map would fill up is abandoned, and the state survives."""
     records = LmdbRecords(tmp_path, LmdbConfig(map_bytes_min=16 << 20))
 
     def write(count: int) -> None:
@@ -254,11 +254,11 @@ def test_state_rewritten_during_its_copy_is_not_lost(tmp_path: Path) -> None:
         records.flush()
 
     write(1_700)
-    pin = records.pin()
+    retained = records.retain_commit()
     write(1_700)
     with pytest.raises(StorageFull, match="was abandoned"):
-        pin.stream_to(lambda block: write(100))
-    pin.release()
+        retained.stream_to(lambda block: write(100))
+    retained.release()
     for _ in range(50):
         write(100)
     records.close()
@@ -303,21 +303,21 @@ def test_idle_environment_is_closed_only_at_its_checkpoint(home: Home) -> None:
 
 
 @pytest.mark.parametrize(
-    "pins_again", [True, pytest.param(False, marks=pytest.mark.interpreted)], ids=["sound", "canary"]
+    "retains_again", [True, pytest.param(False, marks=pytest.mark.interpreted)], ids=["sound", "canary"]
 )
 def test_checkpoint_survives_the_closing_of_its_idle_environment(
-    home: Home, monkeypatch: pytest.MonkeyPatch, pins_again: bool
+    home: Home, monkeypatch: pytest.MonkeyPatch, retains_again: bool
 ) -> None:
-    """Commits after an idle environment was reopened spare its checkpoint; without the new pin they ruin it."""
+    """Commits after an idle environment was reopened spare its checkpoint; unless it is retained again, they ruin it."""
     replica = Replica(home, lmdb=replace(LMDB, open_states=OpenEnvironments(1))).bootstrap()
     rewrite(replica, 2)
     replica.checkpoint()
     assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
-    if not pins_again:
-        monkeypatch.setattr(LmdbPin, "attach", lambda pin, environment: None)
+    if not retains_again:
+        monkeypatch.setattr(LmdbRetainedCommit, "attach", lambda retained, environment: None)
     rewrite(replica, 5)
 
-    assert pins_again == (home.loop.result_of(replica.store.begin_verification) is None)
+    assert retains_again == (home.loop.result_of(replica.store.begin_verification) is None)
 
 
 def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> None:
@@ -343,19 +343,19 @@ def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> No
 def test_a_backup_chooses_the_rate_of_its_copy_within_bounds(
     home: Home, monkeypatch: pytest.MonkeyPatch, asked_mib: int, expected_mib: int
 ) -> None:
-    """No backup can pin the state's pages for ever, or copy faster than a snapshot."""
+    """No backup can retain the state's pages for ever, or copy faster than a snapshot."""
     store, pauses = Replica(home).bootstrap().store, []
-    store.copies._config = replace(store.copies._config, copy_bytes_per_second=128 << 20)
+    store.state_copies._config = replace(store.state_copies._config, copy_bytes_per_second=128 << 20)
     monkeypatch.setattr(BackgroundTask, "pause", lambda _, seconds: pauses.append(seconds))
-    with closing(home.loop.result_of(lambda done: store.copies.begin_backup_copy(done, asked_mib << 20))) as copy:
+    with closing(home.loop.result_of(lambda done: store.state_copies.begin_backup_copy(done, asked_mib << 20))) as copy:
         assert pytest.approx(expected_mib << 20) == copy._file.tell() / sum(pauses)
 
 
 @pytest.mark.slow
-def test_backup_that_is_read_slowly_pins_nothing(home: Home) -> None:
+def test_backup_that_is_read_slowly_retains_nothing(home: Home) -> None:
     """While a backup waits for its reader, checkpoints release their pages and the file does not grow."""
     replica = Replica(home).bootstrap()
-    copy = home.loop.result_of(replica.store.copies.begin_backup_copy)
+    copy = home.loop.result_of(replica.store.state_copies.begin_backup_copy)
     assert isinstance(copy, BackupCopy)
     sizes = []
     for _ in range(20):
@@ -373,7 +373,7 @@ def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> Non
     assert store.open() is None
 
     with pytest.raises(StorageFull, match="needs"):
-        store.copies.begin_incoming(FIRST, size=1000, digest=b"")
+        store.state_copies.begin_incoming(FIRST, size=1000, digest=b"")
 
 
 def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -404,7 +404,7 @@ def test_file_that_is_mostly_free_is_replaced_by_a_compact_copy(home: Home) -> N
     assert (False, True) == (replica.store.needs_compaction(), file_bytes(replica) < before // 10)
 
 
-def test_pages_count_as_reusable_only_while_nothing_pins_them(home: Home) -> None:
+def test_pages_count_as_reusable_only_while_nothing_retains_them(home: Home) -> None:
     """The pages of overwritten values are reusable after a checkpoint, except while a verification holds a commit."""
     replica = Replica(home).bootstrap()
     replica.put(b"key", bytes(500_000))

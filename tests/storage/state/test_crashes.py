@@ -72,7 +72,7 @@ class Run:
 
 
 def write(replica: Replica, commits: int) -> None:
-    """Changes small and large values in so many commits. After three, LMDB has reused every page that is not pinned."""
+    """Changes small and large values in so many commits. After three, LMDB has reused every page that is not retained."""
     for _ in range(commits):
         index = replica.machine.applied_index
         replica.put_many({b"small": b"%d" % index, b"large": b"%04d" % index * 600})
@@ -219,8 +219,8 @@ def test_crash_between_the_sync_and_its_manifest_keeps_the_old_checkpoint(create
     [
         "checkpoint_not_synced",
         "manifest_not_synced",
-        "old_pin_released_early",
-        "opened_without_a_pin",
+        "old_checkpoint_released_early",
+        "opened_without_retaining",
         "root_read_after_the_sync",
         "directory_not_synced_at_start",
         "refusal_not_stored",

@@ -122,7 +122,7 @@ def test_full_disk_during_a_receipt_is_told_to_the_sender(disk: SimulatedDisk, h
     """A snapshot chunk that finds no space raises `StorageFull`, and abandoning the snapshot removes its file."""
     snapshot = replica.snapshot()
     stream = b"".join(chunks_of(snapshot))
-    incoming = blank(home).store.copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    incoming = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
     disk.inject("pwrite", errno.ENOSPC, path_part="replicas/2")
 
     with pytest.raises(StorageFull):
@@ -136,7 +136,7 @@ def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeyp
     """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, so that the log is not kept waiting."""
     snapshot = large_sender(home, 2 * SYNC_EVERY_BYTES).snapshot()
     chunks = chunks_of(snapshot)
-    incoming = blank(home).store.copies.begin_incoming(
+    incoming = blank(home).store.state_copies.begin_incoming(
         snapshot.meta, size=sum(map(len, chunks)), digest=snapshot.digest
     )
     syncs: list[str] = []
@@ -167,7 +167,7 @@ def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk
     assert replica.store.open() is not None
 
 
-def test_failed_checkpoint_pins_nothing(disk: SimulatedDisk, replica: Replica) -> None:
+def test_failed_checkpoint_retains_nothing(disk: SimulatedDisk, replica: Replica) -> None:
     """After a checkpoint has failed, later ones still let the file reuse its pages."""
     disk.inject("pwrite", errno.ENOSPC, path_part="checkpoint.json.tmp")
     assert isinstance(replica.try_checkpoint(), StorageFull)

@@ -44,7 +44,7 @@ def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot
     meta = SnapshotMeta(Index(7), Term(1), CONFIGURATION) if damage == "other index" else FIRST
     digest = bytes(16) if damage == "other digest" else snapshot.digest
 
-    incoming = receiver.store.copies.begin_incoming(meta, size=len(sound), digest=digest)
+    incoming = receiver.store.state_copies.begin_incoming(meta, size=len(sound), digest=digest)
     if damage == "too long":
         with pytest.raises(Corruption):
             incoming.add(stream)
@@ -66,7 +66,7 @@ def test_snapshot_of_a_foreign_format_is_refused_by_its_name(snapshot: SnapshotF
 def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home, snapshot: SnapshotFile) -> None:
     """Abandoning a snapshot that is already being verified has no effect, and it accepts no more data."""
     stream = b"".join(chunks_of(snapshot))
-    incoming = blank(home).store.copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    incoming = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
     incoming.add(stream)
     results: list[SnapshotFile | RaftCacheError] = []
     incoming.finish(results.append)
@@ -80,7 +80,7 @@ def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home, snapshot
 def test_second_incoming_snapshot_replaces_the_first(home: Home, snapshot: SnapshotFile) -> None:
     """A second incoming snapshot replaces an unfinished first one, whose further chunks are refused."""
     receiver = blank(home)
-    first = receiver.store.copies.begin_incoming(FIRST, size=1000, digest=b"")
+    first = receiver.store.state_copies.begin_incoming(FIRST, size=1000, digest=b"")
     finished(receiver.receive(snapshot))
 
     with pytest.raises(Unavailable, match="not wanted"):
@@ -116,7 +116,7 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
     stream, resumed = b"".join(chunks_of(snapshot)), threading.Event()
 
-    sink = blank(home).store.copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    sink = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
     sink.add(stream[:4000])
     assert not sink.is_behind(resumed.set)
     sink.add(stream[4000:])

@@ -42,7 +42,7 @@ def flip(home: Home, path: str, needle: bytes) -> None:
 
 
 def rewrite(replica: Replica, commits: int) -> None:
-    """Commits so many new values of one key, so that unpinned pages are reused."""
+    """Commits so many new values of one key, so that released pages are reused."""
     for number in range(commits):
         replica.put(b"a", b"%d" % number)
         replica.commit()
@@ -109,7 +109,7 @@ def test_checkpoint_holds_exactly_the_flush_it_was_begun_at(home: Home, replica:
     assert ([None], 3, VALUE) == (results, replica.reopen(), replica.get(b"a"))
 
 
-def test_checkpoint_of_an_unchanged_state_keeps_it_pinned(replica: Replica) -> None:
+def test_checkpoint_of_an_unchanged_state_keeps_it_retained(replica: Replica) -> None:
     """A second checkpoint of the same commit does not release that commit together with the first."""
     replica.store.checkpoint_now()
     rewrite(replica, 5)
@@ -118,13 +118,13 @@ def test_checkpoint_of_an_unchanged_state_keeps_it_pinned(replica: Replica) -> N
 
 
 def test_checkpoints_let_the_file_reuse_its_pages(home: Home, replica: Replica) -> None:
-    """Each checkpoint releases the pages that the one before it pinned, so the file stops growing."""
+    """Each checkpoint releases the pages that the one before it retained, so the file stops growing."""
     sizes = []
     for _ in range(12):
         rewrite(replica, 3)
-        assert replica.store.pinned_bytes() > 0
+        assert replica.store.retained_bytes() > 0
         replica.checkpoint()
-        assert (0, 0) == (replica.store.pinned_bytes(), replica.store.unsynced_bytes())
+        assert (0, 0) == (replica.store.retained_bytes(), replica.store.unsynced_bytes())
         sizes.append(len(read_file(home.disk, replica.store.data_path)))
     assert sizes[-1] <= 1.2 * sizes[3]
 
@@ -166,7 +166,7 @@ def test_own_checkpoint_does_not_undo_an_installed_snapshot(home: Home, replica:
     assert (replica.meta, 2) == (receiver.store.newest(), receiver.reopen())
 
 
-def test_snapshot_that_is_read_slowly_pins_nothing(home: Home, replica: Replica) -> None:
+def test_snapshot_that_is_read_slowly_retains_nothing(home: Home, replica: Replica) -> None:
     """While a follower takes its time over a snapshot, the file does not grow, and the snapshot stays intact."""
     snapshot = replica.snapshot()
     reader = snapshot.reader()
@@ -298,7 +298,7 @@ def test_interrupted_work_is_reported_and_leaves_nothing_behind(home: Home, repl
     """A caller that waits for a checkpoint hears of it exactly once, also if the state was closed meanwhile."""
     replica.put(b"b", b"1")
     results = replica.begin_checkpoint()
-    incoming = replica.store.copies.begin_incoming(replica.meta, size=10, digest=b"")
+    incoming = replica.store.state_copies.begin_incoming(replica.meta, size=10, digest=b"")
     replica.store.close()
     home.loop.drain()
 
@@ -331,7 +331,7 @@ def test_old_database_is_removed_beside_the_loop(tmp_path: Path, monkeypatch: py
 def test_destroyed_replica_leaves_no_files(home: Home, replica: Replica) -> None:
     """Nothing of a removed replica stays on the disk, whatever was in progress."""
     replica.begin_checkpoint()
-    replica.store.copies.begin_incoming(FIRST, size=10, digest=b"")
+    replica.store.state_copies.begin_incoming(FIRST, size=10, digest=b"")
     replica.store.destroy()
     home.loop.run_until(lambda: home.disk.listdir(f"{home.root}/replicas") == [])
     replica.store.destroy()

@@ -233,7 +233,7 @@ def test_segments_are_deleted_once_no_replica_needs_them(make_machine: MakeMachi
     wal.write([write(1, [], compact_to=Index(195))])
     wal.delete_unneeded_segments()
     assert wal.stats.segments_deleted == 0
-    assert wal.pinned_by() == R2
+    assert wal.retained_by() == R2
     wal.write([write(2, [], compact_to=Index(1))])
     wal.delete_unneeded_segments()
     assert wal.stats.segments_deleted >= 5
@@ -242,8 +242,8 @@ def test_segments_are_deleted_once_no_replica_needs_them(make_machine: MakeMachi
     assert state_of(machine.open()) == expected
 
 
-def test_a_slow_replica_does_not_pin_the_log_for_ever(make_machine: MakeMachine) -> None:
-    """Past `pinned_bytes_max` the few entries that hold old segments are written again, and the segments go."""
+def test_a_slow_replica_does_not_retain_the_log_for_ever(make_machine: MakeMachine) -> None:
+    """Past `retained_bytes_max` the few entries that hold old segments are written again, and the segments go."""
     machine = make_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -257,7 +257,7 @@ def test_a_slow_replica_does_not_pin_the_log_for_ever(make_machine: MakeMachine)
         wal.delete_unneeded_segments()
         wal.relocate_oldest()
         size_max = max(size_max, wal.log_bytes)
-    assert size_max <= SMALL.pinned_bytes_max + 4 * SMALL.segment_bytes
+    assert size_max <= SMALL.retained_bytes_max + 4 * SMALL.segment_bytes
     assert wal.stats.moved_bytes > 0
     for _ in range(2):
         assert wal.log(R2).entries(Index(1), Index(30), EVERYTHING) == slow
@@ -265,7 +265,7 @@ def test_a_slow_replica_does_not_pin_the_log_for_ever(make_machine: MakeMachine)
 
 
 def test_a_short_log_frees_its_idle_segments_on_request(make_machine: MakeMachine) -> None:
-    """On a nearly full disk, the few entries that hold old segments are written again below `pinned_bytes_max` too."""
+    """On a nearly full disk, the few entries that hold old segments are written again below `retained_bytes_max` too."""
     wal = make_machine().open()
     wal.create(R1, ShardId(0), None)
     wal.create(R2, ShardId(1), None)

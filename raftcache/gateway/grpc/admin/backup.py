@@ -28,7 +28,7 @@ class BackupService:
         or 0 if the copy is not ready and the caller must repeat the call.
         """
         of = request.of
-        copy, age_ms = await self._admin.backups.copy(
+        copy, age_ms = await self._admin.backups.make_backup_copy(
             of.backup, ShardId(of.shard), NodeId(of.node), bytes_per_second=request.bytes_per_second
         )
         return admin_pb2.CopyShardResponse(copy=copy, age_ms=age_ms)

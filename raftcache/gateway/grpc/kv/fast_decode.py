@@ -44,7 +44,7 @@ class PutColumns(NamedTuple):
         return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position], user)
 
 
-def split_namespace(data: bytes) -> tuple[bytes, str]:
+def strip_namespace(data: bytes) -> tuple[bytes, str]:
     """Splits a trailing `namespace` field off a serialised request, and returns `(rest, name)`. Without one, it returns
     `(data, "")`.
 

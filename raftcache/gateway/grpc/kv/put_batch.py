@@ -33,7 +33,7 @@ from raftcache.errors import (
 )
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.grpc.kv.convert import PUT
-from raftcache.gateway.grpc.kv.fast_decode import PutColumns, fast_decode_put_batch, split_namespace
+from raftcache.gateway.grpc.kv.fast_decode import PutColumns, fast_decode_put_batch, strip_namespace
 from raftcache.gateway.grpc.kv.fast_encode import encode_put_results
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.handlers import GrpcCall
@@ -49,7 +49,7 @@ from raftcache.v1 import kv_pb2
 
 def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatch | None:
     """Returns a `PutBatch` if the call holds only simple, authorized puts, or None if it needs the general path."""
-    message, name = split_namespace(call.message)
+    message, name = strip_namespace(call.message)
     puts = fast_decode_put_batch(message, gateway.limits.batch_operations_max)
     if puts is None:
         return None
@@ -195,9 +195,9 @@ class PutBatch:
         else:
             assert isinstance(result, (PutManyResult, WriteResult)), f"puts have the result {result}"
             if isinstance(result, PutManyResult) and result.refused:
-                again = self._on_refused([positions[place] for place in result.refused], result.failure, reply.shard)
+                again = self._on_refused([positions[at] for at in result.refused], result.failure, reply.shard)
                 refused = set(result.refused)
-                positions = [position for place, position in enumerate(positions) if place not in refused]
+                positions = [position for at, position in enumerate(positions) if at not in refused]
             revisions = range(result.revision - len(positions) + 1, result.revision + 1)
             found = encode_put_results(reply, revisions, self._gateway.routes.leader_hint(reply.shard))
         self._remaining -= len(positions)

@@ -21,7 +21,7 @@ from raftcache.gateway.fanout import Fanout, Rounds
 from raftcache.gateway.gateway import Decoded, Gateway, failure_of
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.convert import CONVERTERS, SERVICE, Converter, decode, encode_response, set_namespace
-from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, split_namespace
+from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, strip_namespace
 from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.kv.put_batch import PutBatchToken, try_put_batch
 from raftcache.gateway.grpc.kv.ranges import RetryAfterSplit, delete_range, random_key
@@ -201,7 +201,7 @@ class _UnaryHandler:
         Raises: `InvalidRequest`, `NamespaceNotFound`, `PermissionDenied`.
         """
         gateway, message = self._gateway, call.message
-        rest, name = split_namespace(message)
+        rest, name = strip_namespace(message)
         decoded = _fast_decode(converter, rest) if name else None
         if decoded is None:
             return decode(gateway, call.peer, converter, parse(converter.request.FromString, message))

@@ -1,4 +1,4 @@
-"""Parses the arguments that several commands read, or both a command and its native operation. All errors are
+"""Parses the arguments that several commands read, or both a command and its fast path. All errors are
 `CommandError`s with Redis' own texts.
 """
 

@@ -238,11 +238,13 @@ def _read_fields(options: ArgumentReader) -> list[_Field]:
             if not (overflow := options.accept_any((b"WRAP", b"SAT", b"FAIL"))):
                 raise CommandError("ERR Invalid OVERFLOW type specified")
         elif action := options.accept_any((b"GET",), 2) or options.accept_any((b"SET", b"INCRBY"), 3):
-            field_type, place = options.take_many(2)
+            field_type, offset_text = options.take_many(2)
             if field_type not in _FIELD_TYPES:
                 raise CommandError(_BAD_TYPE)
             signed, width = _FIELD_TYPES[field_type]
-            offset = _parse_offset(place[1:], width) if place.startswith(b"#") else _parse_offset(place)
+            offset = (
+                _parse_offset(offset_text[1:], width) if offset_text.startswith(b"#") else _parse_offset(offset_text)
+            )
             fields.append(_Field(action, signed, width, offset, 0 if action == b"GET" else options.integer(), overflow))
         else:
             raise CommandError(SYNTAX_ERROR)

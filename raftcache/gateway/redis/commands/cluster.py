@@ -12,7 +12,13 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, Needs, RedisCommand, slots_of
+from raftcache.gateway.redis.execution.command_table import (
+    CommandCall,
+    DeferredReply,
+    RedisCommand,
+    RequiredRight,
+    slots_of,
+)
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRING, ArgumentReader, fixed, several
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
@@ -169,7 +175,7 @@ def _disabled(client: RedisClient, ignored: list[bytes]) -> object:
 def _topology_command(name: str, describe: _Describe, *, lists_slots: bool = True) -> RedisCommand[RedisClient]:
     """Returns the definition of a subcommand that describes the cluster."""
     syntax = fixed(describe=describe) + fixed(lists_slots=lists_slots)
-    return RedisCommand(name, "stale", syntax, serve=_serve_with_topology, needs=Needs.USER)
+    return RedisCommand(name, "stale", syntax, serve=_serve_with_topology, needs=RequiredRight.USER)
 
 
 _FAST: Final = "loading stale fast"
@@ -179,13 +185,19 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     _topology_command("cluster|shards", _cluster_shards),
     _topology_command("cluster|nodes", _cluster_nodes),
     _topology_command("cluster|info", _cluster_info, lists_slots=False),
-    RedisCommand("cluster|myid", "stale", NO_ARGUMENTS, serve=_my_id, needs=Needs.USER),
-    RedisCommand("cluster|keyslot", "stale", STRING, serve=_key_slot, needs=Needs.USER),
-    RedisCommand("readonly", _FAST, fixed(consistency=Consistency.STALE), serve=_set_consistency, needs=Needs.USER),
+    RedisCommand("cluster|myid", "stale", NO_ARGUMENTS, serve=_my_id, needs=RequiredRight.USER),
+    RedisCommand("cluster|keyslot", "stale", STRING, serve=_key_slot, needs=RequiredRight.USER),
     RedisCommand(
-        "readwrite", _FAST, fixed(consistency=Consistency.LINEARIZABLE), serve=_set_consistency, needs=Needs.USER
+        "readonly", _FAST, fixed(consistency=Consistency.STALE), serve=_set_consistency, needs=RequiredRight.USER
     ),
-    RedisCommand("asking", "fast", NO_ARGUMENTS, serve=lambda client: "OK", needs=Needs.USER),
+    RedisCommand(
+        "readwrite",
+        _FAST,
+        fixed(consistency=Consistency.LINEARIZABLE),
+        serve=_set_consistency,
+        needs=RequiredRight.USER,
+    ),
+    RedisCommand("asking", "fast", NO_ARGUMENTS, serve=lambda client: "OK", needs=RequiredRight.USER),
     *SLOT_COMMANDS,
 ]
 
@@ -195,7 +207,7 @@ DISABLED: Final[list[RedisCommand[RedisClient]]] = [
         " ".join(each.flags),
         several(each.parser.count, ArgumentReader.rest),
         serve=_disabled,
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
     )
     for each in COMMANDS
 ]

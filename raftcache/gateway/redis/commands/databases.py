@@ -20,7 +20,7 @@ from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out_whole, is_transient, shards_served
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
@@ -221,7 +221,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         serve=_select,
         in_multi="between",
         on_accepted=_note_queued_select,
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
     ),
     RedisCommand(
         "flushdb",
@@ -229,7 +229,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         OPTIONS + fixed(all_databases=False),
         serve=_flush,
         in_multi="between",
-        needs=Needs.WRITE_DATABASE,
+        needs=RequiredRight.WRITE_DATABASE,
     ),
     RedisCommand(
         "flushall",
@@ -237,9 +237,15 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         OPTIONS + fixed(all_databases=True),
         serve=_flush,
         in_multi="between",
-        needs=Needs.WRITE_ALL_DATABASES,
+        needs=RequiredRight.WRITE_ALL_DATABASES,
     ),
     RedisCommand(
-        "dbsize", "readonly fast", NO_ARGUMENTS, run_dbsize, serve=_dbsize, in_multi="between", needs=Needs.SOME_READ
+        "dbsize",
+        "readonly fast",
+        NO_ARGUMENTS,
+        run_dbsize,
+        serve=_dbsize,
+        in_multi="between",
+        needs=RequiredRight.SOME_READ,
     ),
 ]

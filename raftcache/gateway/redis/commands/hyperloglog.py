@@ -88,9 +88,9 @@ def _decode_sparse(codes: bytes) -> int:
         raise CommandError("INVALIDOBJ Corrupted HLL object detected")
     # Every three bytes hold four registers. Each of the four is put at the start of those bytes, and then shifted.
     spread, registers = bytearray(_DENSE_BYTES), 0
-    for place in range(4):
-        spread[::3] = ranks[place::4]
-        registers |= int.from_bytes(spread, "little") << 6 * place
+    for position in range(4):
+        spread[::3] = ranks[position::4]
+        registers |= int.from_bytes(spread, "little") << 6 * position
     return registers
 
 

@@ -138,22 +138,22 @@ class _Listing:
     def selected(self) -> Generator[None, None, list[bytes]]:
         """Returns those of the added keys that exist after the earlier commands, and have the wanted type."""
         keys = []
-        for place, key in enumerate(self._candidates):
+        for position, key in enumerate(self._candidates):
             item = self._view.get(key)
             if item is not None and self._options.wants(item.value_type):
                 keys.append(key)
-            if place % 16 == 15:
+            if position % 16 == 15:
                 yield
         return keys
 
     def _add(self, keys: list[bytes]) -> Generator[None, None, None]:
         """Adds those of `keys` that the user may read and that match the pattern."""
-        for place, key in enumerate(keys):
+        for position, key in enumerate(keys):
             if self.readable.contains(key):
                 self._pass(1 + len(key) // _COUNTED_KEY_BYTES, 0)
                 if self._options.pattern.matches(key):
                     self._candidates[key] = None
-            if place % 16 == 15:
+            if position % 16 == 15:
                 yield
 
     def _page_keys(self) -> int:

@@ -6,10 +6,10 @@ Caveat: expiry is stored in shard time, so PEXPIRETIME may differ by some millis
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.commands import native_ops
+from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import MILLISECONDS, SECONDS, UNIX_MILLISECONDS, UNIX_SECONDS, TimeUnit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, SplitRule, Steps
+from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand, Steps
 from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
@@ -184,28 +184,40 @@ def _object_encoding(view: SlotView, key: bytes) -> object:
 
 def _expire_command(name: str, unit: TimeUnit) -> RedisCommand[RedisClient]:
     """Returns the definition of the form of EXPIRE whose time has this `unit`."""
-    syntax, native_op = KEY + STRING + OPTIONS + fixed(unit=unit), None if unit.absolute else native_ops.EXPIRE
-    return RedisCommand(name, "write fast", syntax, _expire, native_op=native_op, access="w", reads_if=_has_condition)
+    syntax, fast_path = KEY + STRING + OPTIONS + fixed(unit=unit), None if unit.absolute else fast_paths.EXPIRE
+    return RedisCommand(name, "write fast", syntax, _expire, fast_path=fast_path, access="w", reads_if=_has_condition)
 
 
-_SPLIT_DEL: Final = SplitRule(b"DEL", _sum_replies)
+_MULTI_SLOT_DEL: Final = MultiSlotRule(b"DEL", _sum_replies)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("del", "write", KEYS, _delete, native_op=native_ops.DEL, split=_SPLIT_DEL, access="w"),
-    RedisCommand("unlink", "write fast", KEYS, _delete, native_op=native_ops.DEL, split=_SPLIT_DEL, access="w"),
+    RedisCommand("del", "write", KEYS, _delete, fast_path=fast_paths.DEL, multi_slot=_MULTI_SLOT_DEL, access="w"),
     RedisCommand(
-        "exists", "readonly fast", KEYS, _exists, native_op=native_ops.EXISTS, split=SplitRule(b"EXISTS", _sum_replies)
+        "unlink", "write fast", KEYS, _delete, fast_path=fast_paths.DEL, multi_slot=_MULTI_SLOT_DEL, access="w"
     ),
     RedisCommand(
-        "touch", "readonly fast", KEYS, _exists, native_op=native_ops.TOUCH, split=SplitRule(b"TOUCH", _sum_replies)
+        "exists",
+        "readonly fast",
+        KEYS,
+        _exists,
+        fast_path=fast_paths.EXISTS,
+        multi_slot=MultiSlotRule(b"EXISTS", _sum_replies),
+    ),
+    RedisCommand(
+        "touch",
+        "readonly fast",
+        KEYS,
+        _exists,
+        fast_path=fast_paths.TOUCH,
+        multi_slot=MultiSlotRule(b"TOUCH", _sum_replies),
     ),
     RedisCommand("type", "readonly fast", KEY, _type),
     _expire_command("expire", SECONDS),
     _expire_command("pexpire", MILLISECONDS),
     _expire_command("expireat", UNIX_SECONDS),
     _expire_command("pexpireat", UNIX_MILLISECONDS),
-    RedisCommand("ttl", "readonly fast", KEY + fixed(unit=SECONDS), _ttl, native_op=native_ops.TTL),
-    RedisCommand("pttl", "readonly fast", KEY + fixed(unit=MILLISECONDS), _ttl, native_op=native_ops.PTTL),
+    RedisCommand("ttl", "readonly fast", KEY + fixed(unit=SECONDS), _ttl, fast_path=fast_paths.TTL),
+    RedisCommand("pttl", "readonly fast", KEY + fixed(unit=MILLISECONDS), _ttl, fast_path=fast_paths.PTTL),
     RedisCommand("expiretime", "readonly fast", KEY + fixed(unit=UNIX_SECONDS), _ttl),
     RedisCommand("pexpiretime", "readonly fast", KEY + fixed(unit=UNIX_MILLISECONDS), _ttl),
     RedisCommand("persist", "write fast", KEY, _persist),

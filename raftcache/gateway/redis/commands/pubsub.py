@@ -8,7 +8,7 @@ from typing import Final
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -231,8 +231,8 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
             needs=needs,
         )
         for verb, least, serve, needs in [
-            ("subscribe", 1, _subscribe, Needs.PSUBSCRIBE if kind == PATTERN else Needs.SUBSCRIBE),
-            ("unsubscribe", 0, _unsubscribe, Needs.USER),
+            ("subscribe", 1, _subscribe, RequiredRight.PSUBSCRIBE if kind == PATTERN else RequiredRight.SUBSCRIBE),
+            ("unsubscribe", 0, _unsubscribe, RequiredRight.USER),
         ]
     ]
 
@@ -246,7 +246,7 @@ def _publish_command(kind: bytes) -> RedisCommand[RedisClient]:
         _publish_after_commit,
         find_keys=_no_keys,
         serve=_publish,
-        needs=Needs.PUBLISH,
+        needs=RequiredRight.PUBLISH,
     )
 
 
@@ -261,15 +261,23 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     *_subscription_commands(SHARDED),
     _publish_command(PLAIN),
     _publish_command(SHARDED),
-    RedisCommand("pubsub|channels", _FLAGS, _GLOB + fixed(kind=PLAIN), serve=_pubsub_channels, needs=Needs.USER),
-    RedisCommand("pubsub|shardchannels", _FLAGS, _GLOB + fixed(kind=SHARDED), serve=_pubsub_channels, needs=Needs.USER),
-    RedisCommand("pubsub|numsub", _FLAGS, _CHANNELS + fixed(kind=PLAIN), serve=_pubsub_numsub, needs=Needs.USER),
-    RedisCommand("pubsub|shardnumsub", _FLAGS, _CHANNELS + fixed(kind=SHARDED), serve=_pubsub_numsub, needs=Needs.USER),
+    RedisCommand(
+        "pubsub|channels", _FLAGS, _GLOB + fixed(kind=PLAIN), serve=_pubsub_channels, needs=RequiredRight.USER
+    ),
+    RedisCommand(
+        "pubsub|shardchannels", _FLAGS, _GLOB + fixed(kind=SHARDED), serve=_pubsub_channels, needs=RequiredRight.USER
+    ),
+    RedisCommand(
+        "pubsub|numsub", _FLAGS, _CHANNELS + fixed(kind=PLAIN), serve=_pubsub_numsub, needs=RequiredRight.USER
+    ),
+    RedisCommand(
+        "pubsub|shardnumsub", _FLAGS, _CHANNELS + fixed(kind=SHARDED), serve=_pubsub_numsub, needs=RequiredRight.USER
+    ),
     RedisCommand(
         "pubsub|numpat",
         _FLAGS,
         NO_ARGUMENTS,
         serve=lambda client: _query_subscribers(client, PATTERN, b"*", [], len),
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
     ),
 ]

@@ -38,7 +38,7 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     require_known_slots,
     shards_served,
 )
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
@@ -360,16 +360,29 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         run_scan,
         serve=_scan,
         in_multi="between",
-        needs=Needs.SOME_READ,
+        needs=RequiredRight.SOME_READ,
     ),
     RedisCommand(
-        "keys", _FLAGS, STRING.checked(_check_pattern), run_keys, serve=_keys, in_multi="between", needs=Needs.SOME_READ
+        "keys",
+        _FLAGS,
+        STRING.checked(_check_pattern),
+        run_keys,
+        serve=_keys,
+        in_multi="between",
+        needs=RequiredRight.SOME_READ,
     ),
-    RedisCommand("randomkey", _FLAGS, NO_ARGUMENTS, serve=_random_key, in_multi="between", needs=Needs.SOME_READ),
+    RedisCommand(
+        "randomkey", _FLAGS, NO_ARGUMENTS, serve=_random_key, in_multi="between", needs=RequiredRight.SOME_READ
+    ),
 ]
 SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
-        "cluster|countkeysinslot", _FLAGS, INTEGER, serve=_count_in_slot, in_multi="between", needs=Needs.SOME_READ
+        "cluster|countkeysinslot",
+        _FLAGS,
+        INTEGER,
+        serve=_count_in_slot,
+        in_multi="between",
+        needs=RequiredRight.SOME_READ,
     ),
     RedisCommand(
         "cluster|getkeysinslot",
@@ -377,7 +390,7 @@ SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         INTEGER + INTEGER,
         serve=_keys_in_slot,
         in_multi="between",
-        needs=Needs.SOME_READ,
+        needs=RequiredRight.SOME_READ,
     ),
 ]
 """The commands on the keys of one slot, which only the cluster port has."""

@@ -29,8 +29,8 @@ from raftcache.gateway.redis.execution.command_table import (
     CommandCall,
     CommandTable,
     DeferredReply,
-    Needs,
     RedisCommand,
+    RequiredRight,
     SteppedReply,
     Steps,
 )
@@ -132,11 +132,11 @@ class _ScriptBridge:
 
         Raises: `RaftCacheError` if raftcache refuses a command.
         """
-        for place, arguments in enumerate(transcript.calls):
+        for position, arguments in enumerate(transcript.calls):
             reply = self._call(arguments, 2)
             if (
                 self._steps is not None
-                or self._view.meter.encode(reply, 2, kept=False) != transcript.predictions[place]
+                or self._view.meter.encode(reply, 2, kept=False) != transcript.predictions[position]
             ):
                 return False
         return True
@@ -189,16 +189,18 @@ class _ScriptBridge:
 
     def _check_rights(self, rights: KeyRights, command: RedisCommand[Any], arguments: list[bytes]) -> None:
         """Raises `CommandError`, which names the user and the missing right, unless `rights` allow the call."""
-        if command.needs is Needs.KEYS:
+        if command.needs is RequiredRight.KEYS:
             what = "access at least one of the keys mentioned in the command arguments"
             forbidden = rights.forbidden_on_keys(command, arguments, command.keys(arguments))
-        elif command.needs is Needs.PUBLISH:
+        elif command.needs is RequiredRight.PUBLISH:
             what = "publish to the channel mentioned in the command"
             _, channel, _ = arguments
             forbidden = rights.forbidden_on_channel(channel)
         else:
             what = "run this command or subcommand"
-            forbidden = "" if command.needs is Needs.USER or command.lists_keys else "run this command in a script"
+            forbidden = (
+                "" if command.needs is RequiredRight.USER or command.lists_keys else "run this command in a script"
+            )
         if forbidden:
             self._view.forbidden = forbidden
             raise CommandError(
@@ -233,11 +235,11 @@ class ScriptCommands:
                 script,
                 on_accepted=self._cache_load,
                 serve=self._load,
-                needs=Needs.SCRIPTS,
+                needs=RequiredRight.SCRIPTS,
             ),
-            RedisCommand("script|exists", "noscript", STRINGS, serve=self._exists, needs=Needs.SCRIPTS),
-            RedisCommand("script|flush", "noscript", OPTIONS, serve=self._flush, needs=Needs.SCRIPTS),
-            RedisCommand("script|kill", "noscript", NO_ARGUMENTS, serve=_kill, needs=Needs.SCRIPTS),
+            RedisCommand("script|exists", "noscript", STRINGS, serve=self._exists, needs=RequiredRight.SCRIPTS),
+            RedisCommand("script|flush", "noscript", OPTIONS, serve=self._flush, needs=RequiredRight.SCRIPTS),
+            RedisCommand("script|kill", "noscript", NO_ARGUMENTS, serve=_kill, needs=RequiredRight.SCRIPTS),
         ]
         for suffix, flags, may_write in [("", writing, True), ("_ro", reading, False)]:
             commands += [
@@ -248,7 +250,7 @@ class ScriptCommands:
                     self._eval,
                     find_keys=_eval_keys,
                     on_accepted=self._cache_eval,
-                    needs=Needs.EVAL,
+                    needs=RequiredRight.EVAL,
                 ),
                 RedisCommand(
                     f"evalsha{suffix}",
@@ -257,7 +259,7 @@ class ScriptCommands:
                     _noscript,
                     find_keys=_eval_keys,
                     rewrite=self._evalsha_to_eval,
-                    needs=Needs.EVAL,
+                    needs=RequiredRight.EVAL,
                 ),
             ]
         return commands
@@ -268,7 +270,7 @@ class ScriptCommands:
 
         Raises: `Mispredicted` if a speculative run turns out to be invalid.
         """
-        code, flags = _split_shebang(source)
+        code, flags = _parse_shebang(source)
         lookahead = view.lookahead
         transcript: Transcript | None = None
         if lookahead.transcripts and lookahead.transcripts[0][0] is view.call.commands[view.position]:
@@ -335,10 +337,10 @@ class ScriptCommands:
         try:
             command = self._table.find(arguments)
             # An EVALSHA that was not rewritten has no source.
-            if command.needs is not Needs.EVAL or command.rewrite is not None:
+            if command.needs is not RequiredRight.EVAL or command.rewrite is not None:
                 return False
             _, source, *counted_inputs = arguments
-            code, keys = _split_shebang(source)[0], command.keys(arguments)
+            code, keys = _parse_shebang(source)[0], command.keys(arguments)
         except CommandError:
             return False
         if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.user, code):
@@ -364,8 +366,10 @@ class ScriptCommands:
             lookahead.transcripts.clear()
             if len(transcripts) < len(scripts):
                 lookahead.given_up += 1
-            for place, arguments in enumerate(scripts[: len(transcripts) + 1]):
-                lookahead.transcripts.append((arguments, transcripts[place] if place < len(transcripts) else None))
+            for position, arguments in enumerate(scripts[: len(transcripts) + 1]):
+                lookahead.transcripts.append(
+                    (arguments, transcripts[position] if position < len(transcripts) else None)
+                )
             done(NOT_RUN)
 
         self._speculator.add(group, on_transcripts)
@@ -415,7 +419,7 @@ class ScriptCommands:
     def _load(self, client: RedisClient, source: bytes) -> object:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         user = _user_of(client)
-        request = [_split_shebang(source)[0]]
+        request = [_parse_shebang(source)[0]]
         deadline_ns = self._gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
 
         def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
@@ -479,7 +483,7 @@ def _eval_keys(script: bytes, key_count: bytes, inputs: list[bytes], may_write: 
     return [key for key in inputs[:count] if key]
 
 
-def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
+def _parse_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
     """Returns a script's code without a first line such as `#!lua flags=a,b`, and the flags of that line.
 
     Raises: `CommandError` if the line is invalid.

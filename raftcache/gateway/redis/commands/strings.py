@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.commands import native_ops
+from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import (
     GETEX_FLAGS,
     MILLISECONDS,
@@ -20,7 +20,7 @@ from raftcache.gateway.redis.commands.arguments import (
     parse_decimal,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, SplitRule
+from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
@@ -208,27 +208,27 @@ _ADDS: Final = "write denyoom fast"
 _SETEX: Final = KEY + INTEGER + VALUE
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("get", "readonly fast", KEY, _get, native_op=native_ops.GET),
+    RedisCommand("get", "readonly fast", KEY, _get, fast_path=fast_paths.GET),
     RedisCommand(
-        "set", "write denyoom", KEY + VALUE + OPTIONS, _set, native_op=native_ops.SET, access="w", reads_if=_set_reads
+        "set", "write denyoom", KEY + VALUE + OPTIONS, _set, fast_path=fast_paths.SET, access="w", reads_if=_set_reads
     ),
     RedisCommand(
-        "setex", "write denyoom", _SETEX + fixed(unit=SECONDS) + NAME, _setex, native_op=native_ops.SETEX, access="w"
+        "setex", "write denyoom", _SETEX + fixed(unit=SECONDS) + NAME, _setex, fast_path=fast_paths.SETEX, access="w"
     ),
     RedisCommand(
         "psetex",
         "write denyoom",
         _SETEX + fixed(unit=MILLISECONDS) + NAME,
         _setex,
-        native_op=native_ops.SETEX,
+        fast_path=fast_paths.SETEX,
         access="w",
     ),
-    RedisCommand("getset", _ADDS, KEY + VALUE, _getset, native_op=native_ops.GETSET),
-    RedisCommand("setnx", _ADDS, KEY + VALUE, _setnx, native_op=native_ops.SETNX),
-    RedisCommand("getdel", "write fast", KEY, _getdel, native_op=native_ops.GETDEL),
+    RedisCommand("getset", _ADDS, KEY + VALUE, _getset, fast_path=fast_paths.GETSET),
+    RedisCommand("setnx", _ADDS, KEY + VALUE, _setnx, fast_path=fast_paths.SETNX),
+    RedisCommand("getdel", "write fast", KEY, _getdel, fast_path=fast_paths.GETDEL),
     RedisCommand("getex", "write fast", KEY + OPTIONS, _getex),
     RedisCommand(
-        "mget", "readonly fast", KEYS, _mget, native_op=native_ops.MGET, split=SplitRule(b"MGET", _join_values)
+        "mget", "readonly fast", KEYS, _mget, fast_path=fast_paths.MGET, multi_slot=MultiSlotRule(b"MGET", _join_values)
     ),
     RedisCommand(
         "mset",
@@ -236,16 +236,16 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         KEYS_WITH_VALUES,
         _mset,
         check=_pairs_check("mset"),
-        split=SplitRule(b"SET", lambda _: OK),
+        multi_slot=MultiSlotRule(b"SET", lambda _: OK),
         access="w",
     ),
     RedisCommand("msetnx", "write denyoom", KEYS_WITH_VALUES, _msetnx, check=_pairs_check("msetnx")),
-    RedisCommand("incr", _ADDS, KEY + fixed(delta=1), _incr, native_op=native_ops.INCR),
-    RedisCommand("decr", _ADDS, KEY + fixed(delta=-1), _incr, native_op=native_ops.INCR),
-    RedisCommand("incrby", _ADDS, KEY + INTEGER, _incr, native_op=native_ops.INCR),
-    RedisCommand("decrby", _ADDS, KEY + one(_parse_decrement), _incr, native_op=native_ops.INCR),
+    RedisCommand("incr", _ADDS, KEY + fixed(delta=1), _incr, fast_path=fast_paths.INCR),
+    RedisCommand("decr", _ADDS, KEY + fixed(delta=-1), _incr, fast_path=fast_paths.INCR),
+    RedisCommand("incrby", _ADDS, KEY + INTEGER, _incr, fast_path=fast_paths.INCR),
+    RedisCommand("decrby", _ADDS, KEY + one(_parse_decrement), _incr, fast_path=fast_paths.INCR),
     RedisCommand("incrbyfloat", _ADDS, KEY + STRING, _incrbyfloat),
-    RedisCommand("append", _ADDS, KEY + VALUE, _append, native_op=native_ops.APPEND),
+    RedisCommand("append", _ADDS, KEY + VALUE, _append, fast_path=fast_paths.APPEND),
     RedisCommand("strlen", "readonly fast", KEY, _strlen),
     RedisCommand("getrange", "readonly", KEY + INTEGER + INTEGER, _getrange),
     RedisCommand("substr", "readonly", KEY + INTEGER + INTEGER, _getrange),

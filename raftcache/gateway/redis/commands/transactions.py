@@ -31,8 +31,8 @@ from raftcache.gateway.redis.execution.command_table import (
     WHOLE_DATABASE,
     CommandCall,
     DeferredReply,
-    Needs,
     RedisCommand,
+    RequiredRight,
 )
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
@@ -300,9 +300,9 @@ _WATCH: Final[RedisCommand[RedisClient]] = RedisCommand(
 )
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("multi", _FLAGS, NO_ARGUMENTS, serve=_multi, in_multi="now", needs=Needs.USER),
-    RedisCommand("exec", "noscript loading stale", NO_ARGUMENTS, serve=_exec, in_multi="now", needs=Needs.USER),
-    RedisCommand("discard", _FLAGS, NO_ARGUMENTS, serve=_discard, in_multi="now", needs=Needs.USER),
-    RedisCommand("unwatch", _FLAGS, NO_ARGUMENTS, serve=_unwatch, needs=Needs.USER),
+    RedisCommand("multi", _FLAGS, NO_ARGUMENTS, serve=_multi, in_multi="now", needs=RequiredRight.USER),
+    RedisCommand("exec", "noscript loading stale", NO_ARGUMENTS, serve=_exec, in_multi="now", needs=RequiredRight.USER),
+    RedisCommand("discard", _FLAGS, NO_ARGUMENTS, serve=_discard, in_multi="now", needs=RequiredRight.USER),
+    RedisCommand("unwatch", _FLAGS, NO_ARGUMENTS, serve=_unwatch, needs=RequiredRight.USER),
     _WATCH,
 ]

@@ -19,15 +19,15 @@ from raftcache.errors import DeadlineExpired, Overloaded, RaftCacheError
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
-from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, use_native_op
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import (
     CommandCall,
     CommandTable,
     DeferredReply,
-    Needs,
     RedisCommand,
+    RequiredRight,
     Wait,
     slots_of,
 )
@@ -70,7 +70,7 @@ class _SingleKeyRequest(SlotRequest):
         command = call.command
         slot = call.slot_of(call.keys[0])
         super().__init__(client, client.slot_queues, slot, [call.arguments], LEADER_CALL_SENDER, writes=command.writes)
-        use_native_op(self, command.native_op)
+        use_fast_path(self, command.fast_path)
         self.keys = call.keys
         self._client = client
         self._pending = pending
@@ -233,7 +233,7 @@ class RedisClient(ClientState):
         try:
             command = self.table.find(arguments)
             pending.method, self.last_command = command.method, command.name
-            if command.needs is not Needs.NOTHING:
+            if command.needs is not RequiredRight.NOTHING:
                 self.access.admit(command.method)
             if command.on_keys and not self._learn_kind():
                 self._wait_for_database(arguments, pending)
@@ -325,7 +325,7 @@ class RedisClient(ClientState):
             pending.blocks = wait is not None
             self._exclusive, self._exclusive_call, self._exclusive_wait = pending, call, wait
             self._maybe_run_exclusive()
-        elif len(call.keys) == 1 and (command.native_op is not None or command.split is None):
+        elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
             self.before_send(command, call.arguments, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
@@ -359,7 +359,7 @@ class RedisClient(ClientState):
             command = self.table.find(arguments)
         call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.limits), self.pinned)
         self.access.require(call, self.transaction.selected or self.namespace)
-        if len(call.keys) > 1 and command.split is None and len(slots_of([call])) > 1:
+        if len(call.keys) > 1 and command.multi_slot is None and len(slots_of([call])) > 1:
             raise refusal(CROSSSLOT)
         for command_filter in self.filters:
             command_filter(self, call)

@@ -5,7 +5,7 @@ import asyncio
 from raftcache.catalog.namespaces import check_name
 from raftcache.errors import CrossSlot, InvalidRequest
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandCall, Needs, slots_of
+from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight, slots_of
 from raftcache.gateway.redis.protocol.replies import CommandError
 
 
@@ -47,7 +47,7 @@ def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) 
     `client` may run it. Raises: `CommandError`, `InvalidRequest`, `PermissionDenied`.
     """
     command = client.table.find(arguments)
-    if command.run is None or command.needs is not Needs.KEYS:
+    if command.run is None or command.needs is not RequiredRight.KEYS:
         raise InvalidRequest(f"'{command.name}' works only at a Redis port")
     if command.paced and len(arguments) > 2:
         raise InvalidRequest(f"'{command.name}' takes several keys only at a Redis port")

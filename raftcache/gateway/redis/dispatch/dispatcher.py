@@ -141,10 +141,10 @@ class Dispatcher(SenderContext):
         """Finds the shard and namespace of each request, and sends it or queues it for a sequence number."""
         name, namespace, admitted_long_ago_ns = "", 0, self._now_ns - RIGHTS_VALID_NS
         namespaces_epoch = self._gateway.routes.namespaces_epoch()
-        for place, slot_request in enumerate(slot_requests):
-            if place and slot_request.native_op is None and self._budget.spent():
+        for position, slot_request in enumerate(slot_requests):
+            if position and slot_request.fast_path is None and self._budget.spent():
                 # Only leader calls take long here, because they are encoded.
-                self._due = slot_requests[place:] + self._due
+                self._due = slot_requests[position:] + self._due
                 self.env.schedule()
                 return
             slot_request.begun_ns = slot_request.begun_ns or self._now_ns

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.errors import DatabaseKindChanged, OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, BulkDelete, LeaderCallSender, use_native_op
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, BulkDelete, LeaderCallSender, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
@@ -99,21 +99,21 @@ class MultiSlotRequest:
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")
         for call in self._calls:
-            split, step = call.command.split, call.command.key_positions[2]
-            if split is None:
+            rule, step = call.command.multi_slot, call.command.key_positions[2]
+            if rule is None:
                 self._client.before_send(call.command, call.arguments, len(call.keys))
                 self._add(parts, call.slot_of(call.keys[0] if call.keys else anywhere), call.command, call.arguments)
                 yield
                 continue
-            each = self._table.commands[split.per_key_command]
+            each = self._table.commands[rule.per_key_command]
             for at in range(1, len(call.arguments), step):
-                piece = [split.per_key_command, *call.arguments[at : at + step]]
+                piece = [rule.per_key_command, *call.arguments[at : at + step]]
                 self._client.before_send(each, piece, len(call.keys))
                 self._add(parts, call.slot_of(piece[1]), each, piece)
                 yield
         self._awaited = len(parts)
         for part in parts.values():
-            if is_alone and self._calls[0].command.split is None:
+            if is_alone and self._calls[0].command.multi_slot is None:
                 part.keys = self._calls[0].keys
             elif is_alone:
                 self._is_divisible = not part.writes
@@ -139,7 +139,7 @@ class MultiSlotRequest:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)
             self._charge(SLOT_OVERHEAD_BYTES)
         self._charge(PIECE_OVERHEAD_BYTES)
-        use_native_op(part, None if part.commands else command.native_op)
+        use_fast_path(part, None if part.commands else command.fast_path)
         part.writes = part.writes or command.writes
         part.commands.append(arguments)
         part.positions.append(len(self._pieces))
@@ -149,8 +149,8 @@ class MultiSlotRequest:
         """Stores one slot's replies. Those for a disconnected client are dropped, because no limit counts them."""
         if not self._client.connection.lost:
             size = 0
-            for place, reply in zip(part.positions, replies, strict=False):
-                piece = self._pieces[place] = self._reply_limit.fit(reply, wrote=part.writes)
+            for position, reply in zip(part.positions, replies, strict=False):
+                piece = self._pieces[position] = self._reply_limit.fit(reply, wrote=part.writes)
                 size += len(piece)
             self._charge(size)
         self._count_part()
@@ -163,17 +163,17 @@ class MultiSlotRequest:
         self.failure = error
         if not self._client.connection.lost:
             reply = self._reply_limit.fit(encode(error, self._client.protocol), wrote=part.writes)
-            for place in part.positions:
-                self._pieces[place] = reply
+            for position in part.positions:
+                self._pieces[position] = reply
             self._charge(len(reply))
         self._count_part()
 
     def _repeat_by_key(self, refused: _SlotPart) -> None:
         """Sends a read again one key after the other, because a conversion has changed their slots."""
         parts: list[SlotRequest] = []
-        for place, arguments in enumerate(refused.commands):
+        for position, arguments in enumerate(refused.commands):
             part = _SlotPart(self, self._client, self._queues, refused.slot)
-            part.commands, part.positions, part.keys = [arguments], [refused.positions[place]], [arguments[1]]
+            part.commands, part.positions, part.keys = [arguments], [refused.positions[position]], [arguments[1]]
             part.begun_ns = refused.begun_ns
             parts.append(part)
         self._awaited += len(parts) - 1
@@ -193,7 +193,7 @@ class MultiSlotRequest:
         """Builds one reply per command from the slots' replies, yielding between steps, and then calls `done`."""
         at = 0
         for call in self._calls:
-            count = 1 if call.command.split is None else len(call.keys)
+            count = 1 if call.command.multi_slot is None else len(call.keys)
             pieces, errors = self._pieces[at : at + count], []
             at += count
             for piece in pieces:
@@ -209,10 +209,10 @@ class MultiSlotRequest:
 
 def _merge_replies(command: RedisCommand[Any], pieces: list[bytes], errors: list[bytes]) -> bytes:
     """Merges the replies for a command's keys. A write that succeeded only for some keys gets UNCERTAIN."""
-    if command.split is None:
+    if command.multi_slot is None:
         return pieces[0]
     if not errors:
-        return command.split.merge(pieces)
+        return command.multi_slot.merge(pieces)
     if command.writes and len(errors) < len(pieces):
         first = errors[0][1:-2].decode("utf-8", "replace")
         return encode(

@@ -1,10 +1,10 @@
 """The ways in which a slot request travels to its shard. Each is a `Sender`, which builds the request and reads the
 reply.
 
-    NativeSender        one command with a fast path         one operation, such as a `Put`
+    FastPathSender      one command with a fast path         one operation, such as a `Put`
     GroupedPuts         plain puts of several requests       one `PutMany`
     MergedPuts          a merged request of plain puts       one `PutMany`
-    MergedReads         a merged request of native reads     one operation for each
+    MergedReads         a merged request of fast-path reads  one operation for each
     BulkDelete          many DELs in a pinned database       one `DeleteKeys`
     LeaderCallSender    any commands                         a `LeaderCall`
 
@@ -31,7 +31,7 @@ from raftcache.errors import (
 from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
-from raftcache.gateway.redis.execution.command_table import NativeOp
+from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
@@ -55,14 +55,14 @@ from raftcache.statemachine.operations import (
 )
 
 
-class NativeSender(Sender):
-    """Sends one command as the operation that `SlotRequest.native_op` builds."""
+class FastPathSender(Sender):
+    """Sends one command as the operation that `SlotRequest.fast_path` builds."""
 
     def __init__(self, *, may_group: bool) -> None:
         self._may_group = may_group
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        operation = _native_operation(request, request.namespace)
+        operation = _fast_path_operation(request, request.namespace)
         if operation is None:
             return False
         if request.writes:
@@ -93,7 +93,7 @@ class NativeSender(Sender):
             return
         if request.writes and not request.small_reply:
             context.record_reply_size(request, result_bytes(result))
-        context.succeed(request, [_native_reply(context, request, result)])
+        context.succeed(request, [_fast_path_reply(context, request, result)])
 
     def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
         if isinstance(error, RecallPending):
@@ -208,12 +208,12 @@ class MergedPuts(_PutManySender):
             context.on_error(request, error)
             return
         for part in self._parts:
-            part.operation = _native_operation(part, request.namespace)
+            part.operation = _fast_path_operation(part, request.namespace)
         request.continue_in_doubt_as(self._parts)
 
 
 class MergedReads(Sender):
-    """Sends the `parts` of a merged request as native reads, all at once, so that a follower can serve them. If one
+    """Sends the `parts` of a merged request as fast-path reads, all at once, so that a follower can serve them. If one
     fails, or their revisions show that they were served out of order, the request falls back.
     """
 
@@ -250,7 +250,9 @@ class MergedReads(Sender):
             fall_back(request)
             context.send(request)
         else:
-            context.succeed(request, [_native_reply(context, part, results[at]) for at, part in enumerate(self._parts)])
+            context.succeed(
+                request, [_fast_path_reply(context, part, results[at]) for at, part in enumerate(self._parts)]
+            )
 
     def _results_in_order(self) -> list[GetResult] | None:
         """Returns the result of each read, or None if one has failed or has overtaken another."""
@@ -347,21 +349,21 @@ class LeaderCallSender(Sender):
         return request.is_blocking() and isinstance(error, (QuotaExceeded, NamespaceNotFound))
 
 
-_NATIVE_SENDER: Final[Sender] = NativeSender(may_group=True)
-_UNGROUPED_SENDER: Final[Sender] = NativeSender(may_group=False)
+_FAST_PATH_SENDER: Final[Sender] = FastPathSender(may_group=True)
+_UNGROUPED_SENDER: Final[Sender] = FastPathSender(may_group=False)
 LEADER_CALL_SENDER: Final[Sender] = LeaderCallSender([])
 
 
-def use_native_op(request: SlotRequest, native_op: NativeOp | None) -> None:
-    """Lets `request` travel as the native operation of its only command, or as a leader call if that is None."""
-    request.native_op = native_op
-    request.sender = LEADER_CALL_SENDER if native_op is None else _NATIVE_SENDER
+def use_fast_path(request: SlotRequest, fast_path: FastPath | None) -> None:
+    """Lets `request` take the fast path of its only command, or travel as a leader call if that is None."""
+    request.fast_path = fast_path
+    request.sender = LEADER_CALL_SENDER if fast_path is None else _FAST_PATH_SENDER
 
 
 def fall_back(request: SlotRequest) -> None:
     """Lets `request` travel as a leader call from now on."""
     assert request.session is None, f"the write still holds sequence number {request.sequence}"
-    use_native_op(request, None)
+    use_fast_path(request, None)
 
 
 def error_in(reply: Reply) -> RaftCacheError:
@@ -371,10 +373,10 @@ def error_in(reply: Reply) -> RaftCacheError:
     return error
 
 
-def _native_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
+def _fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
     """Returns the request's command as an operation in `namespace`, or None if it has none. Raises: `CommandError`."""
-    native_op = request.native_op
-    operation = None if native_op is None else native_op.operation(request.commands[0])
+    fast_path = request.fast_path
+    operation = None if fast_path is None else fast_path.operation(request.commands[0])
     if operation is not None:
         operation.namespace = namespace  # type: ignore[misc] # a field of each subclass
     return operation
@@ -383,7 +385,7 @@ def _native_operation(request: SlotRequest, namespace: int) -> KeyOperation | No
 def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
     """Returns the operation for a part of a merged request. An invalid command has none, so that the leader replies."""
     try:
-        return _native_operation(part, namespace)
+        return _fast_path_operation(part, namespace)
     except CommandError:
         return None
 
@@ -399,12 +401,12 @@ def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) 
     request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
 
 
-def _native_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:
-    """Returns the encoded reply for the result of a native operation, and tells the statistics and CLIENT TRACKING."""
-    native_op, operation = request.native_op, request.operation
-    assert native_op is not None, "the command has no native operation"
+def _fast_path_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:
+    """Returns the encoded reply for the result of a fast path, and tells the statistics and CLIENT TRACKING."""
+    fast_path, operation = request.fast_path, request.operation
+    assert fast_path is not None, "the command has no fast path"
     assert operation is not None, "the request is not prepared"
     context.env.stats.count_lookup(operation, result)
     if context.tracking and isinstance(result, GetResult) and result.entry is not None and result.entry.ttl_ms:
         context.tracker.on_ttl_read(request.client, request.commands, result.entry.ttl_ms)
-    return encode(native_op.reply(operation, result), request.client.protocol)
+    return encode(fast_path.reply(operation, result), request.client.protocol)

@@ -41,7 +41,7 @@ class _MergedRequest(SlotRequest):
         commands = [command for part in parts for command in part.commands]
         writes = any(part.writes for part in parts)
         sender = LEADER_CALL_SENDER
-        if parts[0].native_op is not None:
+        if parts[0].fast_path is not None:
             sender = MergedPuts(parts) if writes else MergedReads(parts)
         super().__init__(parts[0].client, queues, parts[0].slot, commands, sender, writes=writes)
         self._parts = parts

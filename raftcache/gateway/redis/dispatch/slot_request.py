@@ -7,7 +7,7 @@ A slot request holds commands of one client on one slot that take effect togethe
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
-from raftcache.gateway.redis.execution.command_table import NativeOp
+from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -98,8 +98,8 @@ class SlotRequest:
         self.commands = commands
         """The arguments of each command, with its name first."""
         self.sender = sender
-        self.native_op: NativeOp | None = None
-        """How to run the request as one native operation. Only a request with a single command can have this."""
+        self.fast_path: FastPath | None = None
+        """How to run the request as one operation. Only a request with a single command can have this."""
         self.writes = writes
         self.keys: list[bytes] | None = None
         """The keys, if the request is a single command. It may go on after a conversion if they still share a slot."""
@@ -118,7 +118,7 @@ class SlotRequest:
         self.shard = ShardId(-1)
         """The shard that owned `routed_slot` when the request was last routed. `session` is with this shard."""
         self.operation: KeyOperation | None = None
-        """The operation that was built from `native_op` when the request was last routed, or None."""
+        """The operation that was built from `fast_path` when the request was last routed, or None."""
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False

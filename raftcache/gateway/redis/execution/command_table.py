@@ -33,8 +33,8 @@ Steps = Generator[None, None, object]
 """A generator that does long work, yields wherever the work may pause, and returns its result."""
 
 
-Translation = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOperation, Result], object]]
-"""The functions `build` and `reply` of a `NativeOp`, for a command whose parameters have the types `Ts`."""
+FastPathFunctions = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOperation, Result], object]]
+"""The functions `build` and `reply` of a `FastPath`, for a command whose parameters have the types `Ts`."""
 
 STEP_ARGUMENTS_MAX: Final = 10_000
 """The most arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a function."""
@@ -52,7 +52,7 @@ WRITE: Final = 2
 _KEY_ACCESS: Final[dict[str, int]] = {"r": READ, "w": WRITE, "rw": READ | WRITE}
 
 
-class Needs(Enum):
+class RequiredRight(Enum):
     """The right that a user needs for a Redis command while access control is on."""
 
     NOTHING = "nothing"
@@ -90,7 +90,7 @@ class Needs(Enum):
 
 
 @dataclass(slots=True)
-class NativeOp:
+class FastPath:
     """The fast path of a command: its translation into one operation, such as `Put`, and of the result into the reply.
     It has the same effect as `run`, and is used when the command is alone in its request.
     """
@@ -106,7 +106,7 @@ class NativeOp:
 
 
 @dataclass(slots=True)
-class SplitRule:
+class MultiSlotRule:
     """How a command such as MGET runs over several slots: `per_key_command` runs once for each key, and `merge`
     combines the encoded replies into one.
     """
@@ -168,8 +168,8 @@ class RedisCommand(Generic[AnyClient]):
         syntax: Syntax[*Ts],
         run: Callable[[SlotView, *Ts], object] | None = None,
         *,
-        native_op: "Translation[*Ts] | None" = None,
-        split: SplitRule | None = None,
+        fast_path: "FastPathFunctions[*Ts] | None" = None,
+        multi_slot: MultiSlotRule | None = None,
         check: Callable[[LimitsSection, *Ts], None] | None = None,
         find_keys: Callable[[*Ts], list[bytes]] | None = None,
         rewrite: Callable[[AnyClient, *Ts], list[bytes]] | None = None,
@@ -179,7 +179,7 @@ class RedisCommand(Generic[AnyClient]):
         while_subscribed: bool = False,
         paced: bool = False,
         bulk: bool = False,
-        needs: Needs | None = None,
+        needs: RequiredRight | None = None,
         access: str = "",
         reads_if: Callable[[*Ts], bool] | None = None,
         reads_any_key_if: Callable[[*Ts], bool] | None = None,
@@ -201,7 +201,7 @@ class RedisCommand(Generic[AnyClient]):
         declares_keys = self.key_positions[0] > 0 or self.parser.key_count_at > 0
         self.has_movable_keys: bool = find_keys is not None or self.parser.key_count_at > 0
         """Whether `key_positions` do not tell all keys."""
-        self.needs: Needs = needs or (Needs.KEYS if declares_keys else Needs.ADMIN)
+        self.needs: RequiredRight = needs or (RequiredRight.KEYS if declares_keys else RequiredRight.ADMIN)
         self.key_access: list[int] = [_KEY_ACCESS[each] for each in (access or ("rw" if self.writes else "r")).split()]
         """What the command does to each of its keys in order, as the bits `READ` and `WRITE`. The last entry holds for
         all further keys. It is given as `access`, such as `"r rw"`. By default a command that writes also reads.
@@ -214,10 +214,10 @@ class RedisCommand(Generic[AnyClient]):
         """For a blocking command, a function that returns its timeout and wake-up condition, or None if the given
         arguments do not block. It raises the same `CommandError` for invalid arguments as `run`.
         """
-        self.native_op: NativeOp | None = (
-            None if native_op is None else NativeOp(self.parser, native_op[0], native_op[1])
+        self.fast_path: FastPath | None = (
+            None if fast_path is None else FastPath(self.parser, fast_path[0], fast_path[1])
         )
-        self.split = split
+        self.multi_slot = multi_slot
         self._check: Callable[..., None] | None = check
         """Does what `Syntax.checked` does, for a limit that depends on several arguments."""
         self._find_keys: Callable[..., list[bytes]] | None = find_keys
@@ -230,7 +230,7 @@ class RedisCommand(Generic[AnyClient]):
         """Called on the client's node when the command has passed all checks, before it is queued or run."""
         self.serve: Callable[..., object] | None = serve
         """Executes the command on the client's node, and returns its reply."""
-        self.lists_keys: bool = run is not None and self.needs is Needs.SOME_READ
+        self.lists_keys: bool = run is not None and self.needs is RequiredRight.SOME_READ
         """Whether the command lists or counts keys, and can do so at the leader in a pinned database's transaction."""
         self.on_keys: bool = serve is None or declares_keys or find_keys is not None or self.lists_keys
         """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
@@ -240,7 +240,7 @@ class RedisCommand(Generic[AnyClient]):
         """
         self.while_subscribed = while_subscribed
         """Whether a RESP2 client may send the command while it has subscriptions."""
-        self.paced = paced or split is not None
+        self.paced = paced or multi_slot is not None
         """Whether the command handles a few arguments at a time, so that it may exceed `STEP_ARGUMENTS_MAX`."""
         self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
         """The most arguments of a command that is not `paced`. One that is declared as `bulk`, such as SADD, may have

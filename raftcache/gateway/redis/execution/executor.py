@@ -10,7 +10,7 @@ Rules of this file:
   arrive meanwhile are the next batch. Safety rests on the commit alone.
 - A call that only reads runs beside these batches. After a conflict it joins the slot's queue, so that a long read of a
   collection ends although others keep changing it.
-- Native writes cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs again.
+- Writes outside the batch cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
   outcome that it would have got alone.
 - A command may return a `DeferredReply`, as a script does.
@@ -134,9 +134,9 @@ class LeaderExecutor:
         due, self._due = self._due, []
         self._turn_bytes = 0
         self._budget.restart()
-        for place, batch in enumerate(due):
-            if place and self._is_turn_over():
-                self._due = due[place:] + self._due
+        for position, batch in enumerate(due):
+            if position and self._is_turn_over():
+                self._due = due[position:] + self._due
                 self._schedule()
                 break
             self._advance(batch)

@@ -39,8 +39,8 @@ class KeyRights:
         if not self.readable.everything and command.reads_any_key(arguments):
             return f"read all keys in namespace '{self.namespace}'"
         last, reads_all = len(command.key_access) - 1, command.reads_its_keys(arguments)
-        for place, key in enumerate(keys):
-            access = command.key_access[min(place, last)]
+        for position, key in enumerate(keys):
+            access = command.key_access[min(position, last)]
             if access & WRITE and not self.writable.contains(key):
                 return f"write this key in namespace '{self.namespace}'"
             if (reads_all or access & READ) and not self.readable.contains(key):

@@ -26,7 +26,7 @@ sorted set of any size, and each replica applies it in about a tenth of a second
 """
 
 PAGE_READ_COST_BYTES: Final = 7 << 10
-"""The work, in bytes against `COPIED_BYTES_MAX`, of reading one page of a collection, in addition to the page's length.
+"""The work, in bytes against `WORK_BYTES_MAX`, of reading one page of a collection, in addition to the page's length.
 So a call reads at most about 130,000 pages. That takes 2 to 3 seconds, so a call is refused before the default
 `redis.deadline_ms`.
 """
@@ -38,7 +38,7 @@ CALL_ARGUMENTS_MAX: Final = 65_536
 """The maximum number of arguments of all commands of one leader call, because a call is encoded and decoded in one
 step. That takes about a microsecond per argument. It is enough for a SET and an EXPIRE of `CALL_KEYS_MAX` keys.
 """
-COPIED_BYTES_MAX: Final = 1 << 30
+WORK_BYTES_MAX: Final = 1 << 30
 """The maximum bytes of all values and replies that the commands of a leader call produce, including those that are
 overwritten later. Producing that much takes about half a second, during which the slot's other calls wait.
 """
@@ -61,7 +61,7 @@ class CostMeter:
         self._read_bytes = 0
         self._written_bytes = 0
         self._reply_bytes = 0
-        self._copied_bytes = 0
+        self._work_bytes = 0
         self._decoded_bytes = 0
         """The memory of the decoded pages of collections. The limits on pages and on the bytes read bound it."""
         self.changed_pages = 0
@@ -83,14 +83,14 @@ class CostMeter:
             raise BatchTooLarge(
                 f"the commands on one slot write more than limits.transaction_bytes_max allows, {bytes_max} bytes"
             )
-        self._count_copy(size)
+        self._count_work(size)
         self._reserve_memory()
 
     def count_scan(self, size: int) -> None:
         """Counts work that takes as long as processing `size` bytes of a value, such as counting their bits. Raises:
-        `BatchTooLarge` beyond `COPIED_BYTES_MAX`.
+        `BatchTooLarge` beyond `WORK_BYTES_MAX`.
         """
-        self._count_copy(size)
+        self._count_work(size)
 
     def read_bytes_left(self) -> int:
         """Returns how many more bytes `count_read` accepts."""
@@ -102,7 +102,7 @@ class CostMeter:
 
     def count_page_read(self, size: int) -> None:
         """Counts the work of reading a page of `size` bytes, which is not kept. Raises: `BatchTooLarge`."""
-        self._count_copy(PAGE_READ_COST_BYTES + size)
+        self._count_work(PAGE_READ_COST_BYTES + size)
 
     def count_kept_page(self, size: int, items: int) -> None:
         """Counts a page of `size` bytes that stays in memory, both as it is stored and as decoded `items`."""
@@ -122,7 +122,7 @@ class CostMeter:
         """Counts the size of a reply, and only then encodes it. A reply that only a script sees is not `kept`."""
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.limits.batch_reply_bytes_max)
-        self._count_copy(size)
+        self._count_work(size)
         if kept:
             self._reply_bytes += size
             self._reserve_memory()
@@ -130,7 +130,7 @@ class CostMeter:
 
     def restart(self) -> None:
         """Resets the counts because the commands will run again."""
-        self._read_bytes = self._written_bytes = self._reply_bytes = self._copied_bytes = self.changed_pages = 0
+        self._read_bytes = self._written_bytes = self._reply_bytes = self._work_bytes = self.changed_pages = 0
         self._decoded_bytes = 0
         self._set_held_bytes(self._request_bytes)
 
@@ -138,12 +138,12 @@ class CostMeter:
         """Stops counting the call's memory as in flight."""
         self._set_held_bytes(0)
 
-    def _count_copy(self, size: int) -> None:
-        """Counts `size` bytes of work, which bounds the CPU time. Raises: `BatchTooLarge` past `COPIED_BYTES_MAX`."""
-        self._copied_bytes += size
-        if self._copied_bytes > COPIED_BYTES_MAX:
+    def _count_work(self, size: int) -> None:
+        """Counts `size` bytes of work, which bounds the CPU time. Raises: `BatchTooLarge` past `WORK_BYTES_MAX`."""
+        self._work_bytes += size
+        if self._work_bytes > WORK_BYTES_MAX:
             raise BatchTooLarge(
-                f"the commands on one slot process more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time, or read a large collection in parts"
+                f"the commands on one slot process more than {WORK_BYTES_MAX} bytes of values: send fewer at a time, or read a large collection in parts"
             )
 
     def _reserve_memory(self) -> None:

@@ -59,8 +59,8 @@ class Lookahead:
         for each in self._calls:
             if each.user != call.user:
                 break
-            for place in range(position, min(len(each.commands), position + most - len(found))):
-                found.append((each.commands[place], each.protocol))  # noqa: PERF401 - most calls have one command
+            for at in range(position, min(len(each.commands), position + most - len(found))):
+                found.append((each.commands[at], each.protocol))  # noqa: PERF401 - most calls have one command
             if len(found) == most:
                 break
             position = 0

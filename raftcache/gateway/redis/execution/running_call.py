@@ -46,8 +46,8 @@ class RunningCall:
         view = self.view = SlotView(batch, call, self.meter, self._limits)
         if call.watch_versions:
             absent_since = {
-                call.commands[place][1]: int(version[1:])
-                for place, version in enumerate(call.watch_versions)
+                call.commands[position][1]: int(version[1:])
+                for position, version in enumerate(call.watch_versions)
                 if _is_absent_version(version)
             }
             self._aborted = bool(absent_since) and batch.reader.may_have_put(call.namespace, absent_since)
@@ -60,11 +60,11 @@ class RunningCall:
     def add_reply(self, reply: object) -> None:
         """Encodes the next command's reply, and appends it to `replies`. Raises: `BatchTooLarge`, `Overloaded`."""
         data = self.meter.encode(reply, self.call.protocol, kept=True)
-        place, expected = len(self.replies), self.call.watch_versions
-        if place < len(expected):
-            if _is_absent_version(data) and _is_absent_version(expected[place]):
-                data = expected[place]
-            self._aborted = data != expected[place]
+        position, expected = len(self.replies), self.call.watch_versions
+        if position < len(expected):
+            if _is_absent_version(data) and _is_absent_version(expected[position]):
+                data = expected[position]
+            self._aborted = data != expected[position]
         self.replies.append(data)
 
     def end(self, view: SlotView) -> None:

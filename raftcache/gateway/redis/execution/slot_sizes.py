@@ -38,17 +38,20 @@ class SlotSizes:
             self._keyless_bytes += encoded_command_bytes(arguments)
             self._keyless_arguments += len(arguments)
         overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.key_positions[2]
-        for place, key in enumerate(call.keys):
+        for position, key in enumerate(call.keys):
             slot = call.slot_of(key)
             if key not in self._key_bytes:
                 self._keys[slot] = self._keys.get(slot, 0) + 1
             size = max(0, overhead + len(key) - self._key_bytes.get(key, 0))
             if size:
                 self._key_bytes[key] = overhead + len(key)
-            if command.split is not None or place == 0:
+            if command.multi_slot is not None or position == 0:
                 piece = arguments
-                if command.split is not None:
-                    piece = [command.split.per_key_command, *arguments[1 + place * step : 1 + (place + 1) * step]]
+                if command.multi_slot is not None:
+                    piece = [
+                        command.multi_slot.per_key_command,
+                        *arguments[1 + position * step : 1 + (position + 1) * step],
+                    ]
                 size += encoded_command_bytes(piece)
                 self._arguments[slot] = self._arguments.get(slot, 0) + len(piece)
             self._bytes[slot] = self._bytes.get(slot, 0) + size

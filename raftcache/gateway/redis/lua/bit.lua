@@ -18,8 +18,8 @@ local function bitwise(one, both)
     for _, other in ipairs({ ... }) do
       local a, b = unsigned(result), unsigned(other)
       result = 0
-      for place = 0, 31 do
-        result = result + results[a % 2 + b % 2] * 2 ^ place
+      for position = 0, 31 do
+        result = result + results[a % 2 + b % 2] * 2 ^ position
         a, b = floor(a / 2), floor(b / 2)
       end
     end
@@ -48,9 +48,9 @@ local ANY_NUMBER = { band = true, bor = true, bxor = true }
 local checked = {}
 for name, each in pairs(bit) do
   checked[name] = function(...)
-    for place = 1, math.max(SECOND_ARGUMENT[name] and 2 or 1, ANY_NUMBER[name] and select("#", ...) or 0) do
-      if type((select(place, ...))) ~= "number" then
-        local problem = errors.bad_argument(name, place, "number", ...)
+    for position = 1, math.max(SECOND_ARGUMENT[name] and 2 or 1, ANY_NUMBER[name] and select("#", ...) or 0) do
+      if type((select(position, ...))) ~= "number" then
+        local problem = errors.bad_argument(name, position, "number", ...)
         if problem then error(problem, 0) end
       end
     end

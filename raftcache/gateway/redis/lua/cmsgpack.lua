@@ -86,16 +86,16 @@ local function decode(data, at)
     return sub(data, at, at + length - 1), at + length
   end
   local result, is_map = {}, code < 0x90 or code >= 0xDE
-  for place = 1, length do
-    local key = place
+  for position = 1, length do
+    local key = position
     if is_map then key, at = decode(data, at) end
     result[key], at = decode(data, at)
   end
   return result, at
 end
 
-local function check(name, place, kind, ...)
-  local problem = errors.bad_argument(name, place, kind, ...)
+local function check(name, position, kind, ...)
+  local problem = errors.bad_argument(name, position, kind, ...)
   if problem then error(problem, 0) end
 end
 

@@ -69,17 +69,17 @@ local function rewritten(text)
   local select_name = "select_"
   while text:find(select_name, 1, true) do select_name = select_name .. "_" end
   local out, at, previous = { "local " .. select_name .. " = select; " }, 1, nil
-  -- For each open block, the function that it is in: the number of its `named` parameters, and the places in `out` of the `open` and
+  -- For each open block, the function that it is in: the number of its `named` parameters, and the positions in `out` of the `open` and
   -- `close` parentheses around them and of its `dots`.
   local blocks = { { named = 0, close = 0 } }
   while at <= #text do
-    local token, place, current = text:sub(at, token_end(text, at) - 1), #out + 1, blocks[#blocks]
-    out[place], at = token, at + #token
+    local token, position, current = text:sub(at, token_end(text, at) - 1), #out + 1, blocks[#blocks]
+    out[position], at = token, at + #token
     if not current.close then
-      if token == "(" then current.open = place end
+      if token == "(" then current.open = position end
       if token == "," then current.named = current.named + 1 end
-      if token == "..." then current.dots = place end
-      if token == ")" then current.close = place end
+      if token == "..." then current.dots = position end
+      if token == ")" then current.close = position end
     elseif token == "function" then
       blocks[#blocks + 1] = { named = 0 }
     elseif token == "do" or token == "if" then
@@ -88,9 +88,9 @@ local function rewritten(text)
       blocks[#blocks] = nil
     elseif token == "..." and current.named + 1 > PARAMETERS_MAX then -- A method also has `self`.
       out[current.open], out[current.dots], out[current.close] = "(...) local ", "arg", " = ...; arg = nil; "
-      out[place] = (" %s(%d, ...)"):format(select_name, current.named + 1)
+      out[position] = (" %s(%d, ...)"):format(select_name, current.named + 1)
     elseif token == "(" and previous == "..." then -- This begins a statement, and must not call the result of `select`.
-      out[place] = ";("
+      out[position] = ";("
     end
     if not (token:find("^%s") or token:find("^%-%-")) then previous = token end
   end

@@ -14,13 +14,13 @@ function errors.raise(text, depth)
   error(frame and frame.currentline > 0 and frame.short_src .. ":" .. frame.currentline .. ": " .. text or text, 0)
 end
 
--- Checks argument number `place` of the function `name`, whose arguments are `...`. Returns nil if it has the type `kind` or Lua
+-- Checks argument number `position` of the function `name`, whose arguments are `...`. Returns nil if it has the type `kind` or Lua
 -- would convert it, and otherwise the error message.
-function errors.bad_argument(name, place, kind, ...)
-  local value = (select(place, ...))
-  local found = select("#", ...) < place and "no value" or type(value)
+function errors.bad_argument(name, position, kind, ...)
+  local value = (select(position, ...))
+  local found = select("#", ...) < position and "no value" or type(value)
   if found == kind or (kind == "number" and tonumber(value)) or (kind == "string" and found == "number") then return nil end
-  return ("bad argument #%d to '%s' (%s expected, got %s)"):format(place, name, kind, found)
+  return ("bad argument #%d to '%s' (%s expected, got %s)"):format(position, name, kind, found)
 end
 
 local function results(ok, ...)

@@ -66,21 +66,21 @@ end
 
 -- Appends the encoding of `value` to the list `out`. Returns false if it is nested too deeply. It calls no metamethod.
 local function put(out, value, depth)
-  local kind, place, resp3 = type(value), #out + 1, out.resp3
+  local kind, position, resp3 = type(value), #out + 1, out.resp3
   if kind == "string" then
-    out[place] = bulk(value)
+    out[position] = bulk(value)
   elseif kind == "number" then
-    out[place] = format(":%d\r\n", value)
+    out[position] = format(":%d\r\n", value)
   elseif kind == "boolean" and out.booleans and resp3 then
-    out[place] = value and "#t\r\n" or "#f\r\n"
+    out[position] = value and "#t\r\n" or "#f\r\n"
   elseif kind == "boolean" and (value or out.booleans) then
-    out[place] = value and ":1\r\n" or ":0\r\n"
+    out[position] = value and ":1\r\n" or ":0\r\n"
   elseif kind ~= "table" then
-    out[place] = resp3 and "_\r\n" or "$-1\r\n"
+    out[position] = resp3 and "_\r\n" or "$-1\r\n"
   else
-    out[place] = tagged(value, resp3) or false
+    out[position] = tagged(value, resp3) or false
   end
-  if out[place] then return true end
+  if out[position] then return true end
   if depth > DEPTH_MAX then return false end
 
   local map, count = field(value, "map", "table"), 0
@@ -91,9 +91,9 @@ local function put(out, value, depth)
     count = count + 1
   end
   if keyed and resp3 then
-    out[place] = (map and "%" or "~") .. count .. "\r\n"
+    out[position] = (map and "%" or "~") .. count .. "\r\n"
   else
-    out[place] = "*" .. (map and 2 * count or count) .. "\r\n"
+    out[position] = "*" .. (map and 2 * count or count) .. "\r\n"
   end
   return true
 end

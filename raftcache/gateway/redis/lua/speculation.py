@@ -179,8 +179,8 @@ class Speculator:
         for group, done in sent:
             found: list[Transcript] = []
             for source in group.sources:
-                place = at + len(found)
-                transcript = transcripts[place] if place < len(transcripts) else None
+                position = at + len(found)
+                transcript = transcripts[position] if position < len(transcripts) else None
                 if transcript is None:
                     self.back_off(group.user, source)
                     break

@@ -15,15 +15,15 @@ local function fail(text, ...)
   error(text:format(...), 0)
 end
 
-local function bad_argument(name, place, text)
-  fail("bad argument #%d to '%s' (%s)", place, name, text)
+local function bad_argument(name, position, text)
+  fail("bad argument #%d to '%s' (%s)", position, name, text)
 end
 
--- Returns argument number `place` of the function `name` as a `kind`, which is "string" or "number".
-local function checked(name, place, kind, value)
+-- Returns argument number `position` of the function `name` as a `kind`, which is "string" or "number".
+local function checked(name, position, kind, value)
   if type(value) == kind then return value end
   local converted = kind == "number" and tonumber(value) or kind == "string" and type(value) == "number" and tostring(value)
-  return converted or bad_argument(name, place, kind .. " expected, got " .. type(value))
+  return converted or bad_argument(name, position, kind .. " expected, got " .. type(value))
 end
 
 local function truncated(n)
@@ -89,16 +89,16 @@ end
 local struct = {}
 
 function struct.pack(...)
-  local values, place, parts, length = { ... }, 1, {}, 0
+  local values, position, parts, length = { ... }, 1, {}, 0
   for option, size, alignment, little in items("pack", ...) do
     local part = "\0"
-    if option ~= "x" then place = place + 1 end
+    if option ~= "x" then position = position + 1 end
     if option == "c" or option == "s" then
-      part = checked("pack", place, "string", values[place])
-      if #part < size then bad_argument("pack", place + 1, "string too short") end -- Redis names the next argument.
+      part = checked("pack", position, "string", values[position])
+      if #part < size then bad_argument("pack", position + 1, "string too short") end -- Redis names the next argument.
       part = option == "s" and part .. "\0" or size > 0 and part:sub(1, size) or part
     elseif option ~= "x" then
-      part = number_bytes(option, size, checked("pack", place, "number", values[place]))
+      part = number_bytes(option, size, checked("pack", position, "number", values[position]))
       if little then part = part:reverse() end
     end
     if alignment > 1 then part = ("\0"):rep(padding(length, alignment)) .. part end

@@ -21,7 +21,7 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
-from raftcache.gateway.redis.execution.command_table import CommandCall, Needs
+from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
 from raftcache.gateway.redis.protocol.patterns import literal_prefix
 from raftcache.gateway.redis.protocol.replies import CommandError, text
@@ -219,22 +219,22 @@ class ClientAccess:
         command = call.command
         needs = command.needs
         if self._unchecked:
-            if needs is Needs.EVAL or command.lists_keys:
+            if needs is RequiredRight.EVAL or command.lists_keys:
                 self.script_user, self.script_rights, self._encoded_rights = self.permissions.user_id, UNCHECKED, None
-        elif needs is Needs.KEYS:
+        elif needs is RequiredRight.KEYS:
             self._require_keys(call, namespace)
-        elif needs is Needs.PUBLISH:
+        elif needs is RequiredRight.PUBLISH:
             if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
                 raise self.deny(command.method, _ON_CHANNELS, forbidden)
-        elif needs is Needs.SUBSCRIBE or needs is Needs.PSUBSCRIBE:
+        elif needs is RequiredRight.SUBSCRIBE or needs is RequiredRight.PSUBSCRIBE:
             for name in call.arguments[1:]:
-                if not self.may_subscribe(name, is_pattern=needs is Needs.PSUBSCRIBE):
+                if not self.may_subscribe(name, is_pattern=needs is RequiredRight.PSUBSCRIBE):
                     raise self.deny(command.method, _ON_CHANNELS, "subscribe to this channel or pattern")
         elif forbidden := self._forbidden_command(call, namespace):
             raise self.deny(
                 command.method, f"this user has no permissions to run the '{command.name}' command", forbidden
             )
-        elif needs is Needs.EVAL or command.lists_keys:
+        elif needs is RequiredRight.EVAL or command.lists_keys:
             self._require_keys(call, namespace)
             rights = self._rights_in(namespace)
             if rights is not self._encoded_rights:
@@ -267,26 +267,28 @@ class ClientAccess:
         in `namespace` is selected. Otherwise it returns words that complete "user NAME may not ...".
         """
         permissions, needs = self.permissions, call.command.needs
-        if needs is Needs.SETTINGS:
+        if needs is RequiredRight.SETTINGS:
             of_database = [text(name).lower() in DATABASE_SETTINGS for name in call.arguments[2::2]]
             if any(of_database) and not permissions.in_namespace(namespace).admin:
                 return f"administer namespace '{namespace}'"
-            needs = Needs.USER if all(of_database) else Needs.OPERATE
-        if needs is Needs.NOTHING or needs is Needs.USER:
+            needs = RequiredRight.USER if all(of_database) else RequiredRight.OPERATE
+        if needs is RequiredRight.NOTHING or needs is RequiredRight.USER:
             return ""
-        if needs is Needs.SOME_READ:
+        if needs is RequiredRight.SOME_READ:
             return "" if permissions.in_namespace(namespace).readable.ranges else f"read in namespace '{namespace}'"
-        if needs is Needs.WRITE_DATABASE or needs is Needs.WRITE_ALL_DATABASES:
-            for name in [namespace] if needs is Needs.WRITE_DATABASE else DATABASE_NAMESPACES:
+        if needs is RequiredRight.WRITE_DATABASE or needs is RequiredRight.WRITE_ALL_DATABASES:
+            for name in [namespace] if needs is RequiredRight.WRITE_DATABASE else DATABASE_NAMESPACES:
                 if not permissions.in_namespace(name).writable.everything:
                     return f"write all keys in namespace '{name}'"
             return ""
-        privilege = Privilege.OPERATE if needs is Needs.OPERATE else Privilege.ADMIN
-        if needs is Needs.SCRIPTS or needs is Needs.EVAL:
+        privilege = Privilege.OPERATE if needs is RequiredRight.OPERATE else Privilege.ADMIN
+        if needs is RequiredRight.SCRIPTS or needs is RequiredRight.EVAL:
             privilege = Privilege.SCRIPTS
         if not permissions.has(privilege):
             return f"do this without the privilege {privilege.value}"
-        return f"use namespace '{namespace}'" if needs is Needs.EVAL and not self.has_right_in(namespace) else ""
+        return (
+            f"use namespace '{namespace}'" if needs is RequiredRight.EVAL and not self.has_right_in(namespace) else ""
+        )
 
     def _rights_in(self, namespace: str) -> KeyRights:
         """Returns what the user may do with the keys of `namespace` and with channels."""

@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any, Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.gateway.redis.execution.command_table import CommandTable, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LONG_KEY_BYTES, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import OK, keyword
@@ -118,7 +118,7 @@ class Tracker:
         self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes], key_count: int
     ) -> None:
         """Enters the keys of a tracked read into the table. See `ClientState.before_send`."""
-        namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is Needs.EVAL
+        namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is RequiredRight.EVAL
         if not tracking.reader:
             return
         if tracking.options.noloop and _is_plain_set(command, arguments):
@@ -166,7 +166,7 @@ class Tracker:
         if client.namespace not in self._feeds:
             return
         writer, work = self.clients.get(client), 0
-        for place, arguments in enumerate(commands):
+        for position, arguments in enumerate(commands):
             command = self._commands.find(arguments)
             names = command.keys(arguments) if command.writes else []
             work += len(names) or 1
@@ -180,7 +180,11 @@ class Tracker:
                 self._invalidate_early(key, writer)
                 if writer is None:
                     continue
-                if writer.options.noloop and _is_plain_set(command, arguments) and replies[place : place + 1] == [OK]:
+                if (
+                    writer.options.noloop
+                    and _is_plain_set(command, arguments)
+                    and replies[position : position + 1] == [OK]
+                ):
                     continue
                 if self.table.remove(key, writer.reader) or name.startswith(writer.options.prefixes):
                     writer.invalidate(key)

@@ -36,7 +36,7 @@ from raftcache.statemachine.tables.namespaces import (
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 
-def copy_checksum(record_count: int, state_hash: int) -> bytes:
+def split_copy_checksum(record_count: int, state_hash: int) -> bytes:
     """Returns the bytes by which a child is compared with its part of the parent."""
     return record_count.to_bytes(8, "big") + state_hash.to_bytes(HASH_BYTES, "big")
 
@@ -83,7 +83,7 @@ class ImportRecords(SplitOperation):
     records: list[bytes]
     """The record of each key, byte for byte as the parent stores it. An empty one means that the key is absent."""
     checksum: bytes | None = None
-    """The `copy_checksum` that the child must have afterwards, or None if more will come."""
+    """The `split_copy_checksum` that the child must have afterwards, or None if more will come."""
 
     def check_fields(self) -> None:
         """Raises `ValueError` unless each key has a record."""
@@ -116,7 +116,7 @@ class ImportRecords(SplitOperation):
         hashes = table.hashes
         return InternalResult(
             table.revision,
-            self.checksum is None or self.checksum == copy_checksum(hashes.record_count(), hashes.total()),
+            self.checksum is None or self.checksum == split_copy_checksum(hashes.record_count(), hashes.total()),
         )
 
     def request_bytes(self) -> int:

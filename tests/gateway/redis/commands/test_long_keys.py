@@ -14,7 +14,7 @@ ONE, TWO, TOO_LONG = HEAD + b"1", HEAD + b"2", HEAD + b"12"
 
 @pytest.mark.slow
 def test_long_keys_work_in_all_kinds_of_commands() -> None:
-    """Native commands, transactions, listings and keyspace events all have the whole key."""
+    """Fast paths, transactions, listings and keyspace events all have the whole key."""
     servers = RedisServers(shards=2)
     wire, listener = servers.connect(), servers.connect()
     wire.call("CONFIG SET notify-keyspace-events AK")

@@ -66,7 +66,7 @@ class SimulatedSave:
             "cli.backup.save.time": SimpleNamespace(sleep=self._sleep),
             "cli.backup.save.note": _ignore,
             "storage.backup.archive.secrets": SimpleNamespace(randbits=workload.random.getrandbits),
-            "storage.state.copies.BackupCopy": _MemoryCopy,
+            "storage.state.state_copies.BackupCopy": _MemoryCopy,
         }.items():
             self._world.cleanup.enter_context(patch(f"raftcache.{name}", replacement))
         self._thread = self._world.cleanup.enter_context(ThreadPoolExecutor(1, "backup save"))

@@ -39,10 +39,10 @@ from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, C
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.model.results import ValueType
 
-_COPY_RATIO_MIN: Final = 200
-_COPY_BYTES_MAX: Final = 1 << 20
+_REBUILD_RATIO_MIN: Final = 200
+_REBUILD_BYTES_MAX: Final = 1 << 20
 """The most bytes of elements that LTRIM copies to a new list instead of trimming in place. It copies only if the list
-is `_COPY_RATIO_MIN` times as long as the part that it keeps. Dropping a whole list takes constant time, while each page
+is `_REBUILD_RATIO_MIN` times as long as the part that it keeps. Dropping a whole list takes constant time, while each page
 that is removed from a list takes 8 bytes of the log.
 """
 
@@ -199,8 +199,8 @@ def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> Steps:
     lo, hi = rank_range(start, stop, length)
     if lo == hi:
         view.delete(key)
-    elif (yield from _is_cheap_to_copy(view, elements, lo, hi)):
-        yield from _keep_copy(view, key, elements, lo, hi)
+    elif (yield from _is_cheap_to_rebuild(view, elements, lo, hi)):
+        yield from _rebuild(view, key, elements, lo, hi)
     elif hi - lo < length:
         yield from elements.remove_end(length - hi, left=False)
         yield from elements.remove_end(lo, left=True)
@@ -208,12 +208,12 @@ def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> Steps:
     return "OK"
 
 
-def _is_cheap_to_copy(view: SlotView, elements: ElementList, lo: int, hi: int) -> Generator[None, None, bool]:
+def _is_cheap_to_rebuild(view: SlotView, elements: ElementList, lo: int, hi: int) -> Generator[None, None, bool]:
     """Returns whether LTRIM should copy the positions `[lo, hi)` of a stored list instead of trimming it in place."""
     length = elements.length()
-    bytes_left = min(_COPY_BYTES_MAX, view.limits.transaction_bytes_max // 4)
+    bytes_left = min(_REBUILD_BYTES_MAX, view.limits.transaction_bytes_max // 4)
     estimate = (hi - lo) * elements.collection.stored_footprint // length
-    if length <= _COPY_RATIO_MIN * (hi - lo) or not 0 < estimate < _COPY_BYTES_MAX:
+    if length <= _REBUILD_RATIO_MIN * (hi - lo) or not 0 < estimate < _REBUILD_BYTES_MAX:
         return False
     # The kept elements may be far larger than the average.
     for chunk in elements.chunks(lo, hi):
@@ -224,7 +224,7 @@ def _is_cheap_to_copy(view: SlotView, elements: ElementList, lo: int, hi: int) -
     return True
 
 
-def _keep_copy(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: int) -> Generator[None, None, None]:
+def _rebuild(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: int) -> Generator[None, None, None]:
     """Replaces `elements`, the list under `key`, by a new one with its positions `[lo, hi)`. The key keeps its TTL."""
     item, kept = view.get(key), ElementList(view.new_collection(ValueType.LIST))
     assert item is not None, "a list with elements has a key"

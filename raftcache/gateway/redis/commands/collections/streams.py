@@ -19,7 +19,7 @@ from raftcache.gateway.redis.commands.collections.stream_arguments import (
     shifted_id,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, Steps, Wait
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight, Steps, Wait
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     KEY,
@@ -289,7 +289,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         _xread,
         find_keys=keys_of_xread,
         waits=_xread_waits,
-        needs=Needs.KEYS,
+        needs=RequiredRight.KEYS,
     ),
     RedisCommand("xinfo|stream", "readonly", KEY + OPTIONS, _xinfo_stream),
     RedisCommand("xinfo|groups", "readonly", KEY, _xinfo_groups),

@@ -8,7 +8,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.commands.server.clients import check_name_length, check_printable
 from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import (
     OPTIONS,
     STRING,
@@ -95,8 +95,15 @@ _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
-        "hello", _FLAGS, OPTIONS.checked(check_name_length), serve=_hello, in_multi="between", needs=Needs.NOTHING
+        "hello",
+        _FLAGS,
+        OPTIONS.checked(check_name_length),
+        serve=_hello,
+        in_multi="between",
+        needs=RequiredRight.NOTHING,
     ),
-    RedisCommand("auth", _FLAGS, STRING + optional(bytes), serve=_auth, in_multi="between", needs=Needs.NOTHING),
-    RedisCommand("acl", "loading stale", STRING + OPTIONS, serve=_acl, needs=Needs.USER),
+    RedisCommand(
+        "auth", _FLAGS, STRING + optional(bytes), serve=_auth, in_multi="between", needs=RequiredRight.NOTHING
+    ),
+    RedisCommand("acl", "loading stale", STRING + OPTIONS, serve=_acl, needs=RequiredRight.USER),
 ]

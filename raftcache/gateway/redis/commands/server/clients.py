@@ -13,7 +13,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.arguments import parse_at_least
 from raftcache.gateway.redis.commands.server.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.syntax import (
     NO_ARGUMENTS,
@@ -278,20 +278,24 @@ _NAME: Final = STRING.checked(check_name_length)
 _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("client|id", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.id, needs=Needs.USER),
-    RedisCommand("client|getname", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.name or None, needs=Needs.USER),
-    RedisCommand("client|setname", _FLAGS, _NAME, serve=_set_name, needs=Needs.USER),
-    RedisCommand("client|setinfo", _FLAGS, _NAME + _NAME, serve=_set_info, needs=Needs.USER),
-    RedisCommand("client|no-evict", _FLAGS, one_of({b"ON": True, b"OFF": False}), serve=_no_evict, needs=Needs.USER),
+    RedisCommand("client|id", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.id, needs=RequiredRight.USER),
+    RedisCommand(
+        "client|getname", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.name or None, needs=RequiredRight.USER
+    ),
+    RedisCommand("client|setname", _FLAGS, _NAME, serve=_set_name, needs=RequiredRight.USER),
+    RedisCommand("client|setinfo", _FLAGS, _NAME + _NAME, serve=_set_info, needs=RequiredRight.USER),
+    RedisCommand(
+        "client|no-evict", _FLAGS, one_of({b"ON": True, b"OFF": False}), serve=_no_evict, needs=RequiredRight.USER
+    ),
     RedisCommand(
         "client|info",
         _FLAGS,
         NO_ARGUMENTS,
         serve=lambda client: verbatim(_describe_client(client, client.tracking), client.protocol),
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
     ),
-    RedisCommand("client|list", _FLAGS, OPTIONS, serve=_client_list, needs=Needs.USER),
-    RedisCommand("client|kill", _FLAGS, OPTIONS.at_least(1), serve=_kill, needs=Needs.USER),
-    RedisCommand("client|unblock", _FLAGS, STRING + optional(keyword), serve=_unblock, needs=Needs.USER),
-    RedisCommand("client|reply", _FLAGS, one(keyword), serve=_reply, in_multi="now", needs=Needs.USER),
+    RedisCommand("client|list", _FLAGS, OPTIONS, serve=_client_list, needs=RequiredRight.USER),
+    RedisCommand("client|kill", _FLAGS, OPTIONS.at_least(1), serve=_kill, needs=RequiredRight.USER),
+    RedisCommand("client|unblock", _FLAGS, STRING + optional(keyword), serve=_unblock, needs=RequiredRight.USER),
+    RedisCommand("client|reply", _FLAGS, one(keyword), serve=_reply, in_multi="now", needs=RequiredRight.USER),
 ]

@@ -17,7 +17,7 @@ from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.syntax import STRINGS, parse_integer
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
@@ -154,13 +154,13 @@ def _invalid(name: str, reason: str) -> CommandError:
 _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("config|get", _FLAGS, STRINGS, serve=_config_get, needs=Needs.USER),
+    RedisCommand("config|get", _FLAGS, STRINGS, serve=_config_get, needs=RequiredRight.USER),
     RedisCommand(
         "config|set",
         f"admin {_FLAGS}",
         STRINGS.at_least(2),
         check=_check_config_set,
         serve=_config_set,
-        needs=Needs.SETTINGS,
+        needs=RequiredRight.SETTINGS,
     ),
 ]

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, STRING, STRINGS, one, optional
 from raftcache.gateway.redis.protocol.replies import CommandError, WrongArity, keyword
 
@@ -84,7 +84,7 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
         keys = []
     if not keys and not command.has_movable_keys:
         raise CommandError("ERR The command has no key arguments")
-    if not keys and command.needs is Needs.KEYS:
+    if not keys and command.needs is RequiredRight.KEYS:
         raise CommandError("ERR Invalid arguments specified for command")
     return keys
 
@@ -99,21 +99,27 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         optional(bytes, arity_error=True),
         _ping,
         serve=_ping_client,
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
         while_subscribed=True,
     ),
-    RedisCommand("echo", "fast", STRING, _ping, serve=_ping, needs=Needs.USER),
+    RedisCommand("echo", "fast", STRING, _ping, serve=_ping, needs=RequiredRight.USER),
     RedisCommand(
         "quit",
         _NOSCRIPT_FLAGS,
         STRINGS.at_least(0),
         serve=_quit,
         in_multi="now",
-        needs=Needs.NOTHING,
+        needs=RequiredRight.NOTHING,
         while_subscribed=True,
     ),
     RedisCommand(
-        "reset", _NOSCRIPT_FLAGS, NO_ARGUMENTS, serve=_reset, in_multi="now", needs=Needs.NOTHING, while_subscribed=True
+        "reset",
+        _NOSCRIPT_FLAGS,
+        NO_ARGUMENTS,
+        serve=_reset,
+        in_multi="now",
+        needs=RequiredRight.NOTHING,
+        while_subscribed=True,
     ),
     RedisCommand(
         "time",
@@ -121,16 +127,18 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         NO_ARGUMENTS,
         lambda view: _time(view.now_ms),
         serve=lambda client: _time(client.env.gateway.clock.wall_ms()),
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
     ),
-    RedisCommand("role", _NOSCRIPT_FLAGS, NO_ARGUMENTS, serve=lambda client: [b"master", 0, []], needs=Needs.USER),
-    RedisCommand("wait", "noscript", INTEGER + one(parse_timeout_ms), serve=_wait, needs=Needs.USER),
-    RedisCommand("command", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=Needs.USER),
-    RedisCommand("command|info", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=Needs.USER),
     RedisCommand(
-        "command|count", _FLAGS, NO_ARGUMENTS, serve=lambda client: len(client.table.commands), needs=Needs.USER
+        "role", _NOSCRIPT_FLAGS, NO_ARGUMENTS, serve=lambda client: [b"master", 0, []], needs=RequiredRight.USER
     ),
-    RedisCommand("command|list", _FLAGS, NO_ARGUMENTS, serve=_command_list, needs=Needs.USER),
-    RedisCommand("command|docs", _FLAGS, STRINGS.at_least(0), serve=lambda client, names: {}, needs=Needs.USER),
-    RedisCommand("command|getkeys", _FLAGS, STRINGS.at_least(2), serve=_command_keys, needs=Needs.USER),
+    RedisCommand("wait", "noscript", INTEGER + one(parse_timeout_ms), serve=_wait, needs=RequiredRight.USER),
+    RedisCommand("command", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
+    RedisCommand("command|info", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
+    RedisCommand(
+        "command|count", _FLAGS, NO_ARGUMENTS, serve=lambda client: len(client.table.commands), needs=RequiredRight.USER
+    ),
+    RedisCommand("command|list", _FLAGS, NO_ARGUMENTS, serve=_command_list, needs=RequiredRight.USER),
+    RedisCommand("command|docs", _FLAGS, STRINGS.at_least(0), serve=lambda client, names: {}, needs=RequiredRight.USER),
+    RedisCommand("command|getkeys", _FLAGS, STRINGS.at_least(2), serve=_command_keys, needs=RequiredRight.USER),
 ]

@@ -19,7 +19,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fanout
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import STRINGS
 from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.client_state import ClientState
@@ -86,7 +86,7 @@ class InfoCommand:
 
     def command(self) -> RedisCommand[RedisClient]:
         """Returns the definition of INFO for the table of Redis commands."""
-        return RedisCommand("info", "loading stale", STRINGS.at_least(0), serve=self._serve, needs=Needs.USER)
+        return RedisCommand("info", "loading stale", STRINGS.at_least(0), serve=self._serve, needs=RequiredRight.USER)
 
     def _serve(self, client: RedisClient, sections: list[bytes]) -> object:
         """Returns the reply to INFO. It is deferred if a requested section needs key counts from the shards."""

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_at_least
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, optional
 from raftcache.gateway.redis.state.slow_log import SlowCommand
@@ -69,11 +69,17 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         _FLAGS,
         optional(lambda count: parse_at_least(count, -1, _BAD_COUNT)),
         serve=_get,
-        needs=Needs.USER,
+        needs=RequiredRight.USER,
     ),
     RedisCommand(
-        "slowlog|len", _FLAGS, NO_ARGUMENTS, serve=lambda client: len(_visible_entries(client)), needs=Needs.USER
+        "slowlog|len",
+        _FLAGS,
+        NO_ARGUMENTS,
+        serve=lambda client: len(_visible_entries(client)),
+        needs=RequiredRight.USER,
     ),
-    RedisCommand("slowlog|reset", _FLAGS, NO_ARGUMENTS, serve=_reset, needs=Needs.OPERATE),
-    RedisCommand("slowlog|help", "loading stale", NO_ARGUMENTS, serve=lambda client: list(_HELP), needs=Needs.USER),
+    RedisCommand("slowlog|reset", _FLAGS, NO_ARGUMENTS, serve=_reset, needs=RequiredRight.OPERATE),
+    RedisCommand(
+        "slowlog|help", "loading stale", NO_ARGUMENTS, serve=lambda client: list(_HELP), needs=RequiredRight.USER
+    ),
 ]

@@ -4,7 +4,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, ArgumentReader, one
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, encode, keyword, text
 from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirect
@@ -81,10 +81,10 @@ def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) ->
     if len(added + existing) > PREFIXES_MAX or sum(map(len, added + existing)) > PREFIXES_BYTES_MAX:
         raise CommandError(f"ERR a client may track {PREFIXES_MAX} prefixes with {PREFIXES_BYTES_MAX} bytes in all")
     overlapping = _overlapping(added + existing)
-    for place, prefix in enumerate(added):
+    for position, prefix in enumerate(added):
         if prefix not in overlapping:
             continue
-        for which, others in (("an existing", existing), ("another provided", added[place + 1 :])):
+        for which, others in (("an existing", existing), ("another provided", added[position + 1 :])):
             for other in others:
                 if prefix.startswith(other) or other.startswith(prefix):
                     raise CommandError(
@@ -155,9 +155,9 @@ _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
-        "client|tracking", _FLAGS, one(keyword) + OPTIONS, serve=_tracking, in_multi="between", needs=Needs.USER
+        "client|tracking", _FLAGS, one(keyword) + OPTIONS, serve=_tracking, in_multi="between", needs=RequiredRight.USER
     ),
-    RedisCommand("client|caching", _FLAGS, one(keyword), serve=_caching, in_multi="between", needs=Needs.USER),
-    RedisCommand("client|getredir", _FLAGS, NO_ARGUMENTS, serve=_get_redirect, needs=Needs.USER),
-    RedisCommand("client|trackinginfo", _FLAGS, NO_ARGUMENTS, serve=_tracking_info, needs=Needs.USER),
+    RedisCommand("client|caching", _FLAGS, one(keyword), serve=_caching, in_multi="between", needs=RequiredRight.USER),
+    RedisCommand("client|getredir", _FLAGS, NO_ARGUMENTS, serve=_get_redirect, needs=RequiredRight.USER),
+    RedisCommand("client|trackinginfo", _FLAGS, NO_ARGUMENTS, serve=_tracking_info, needs=RequiredRight.USER),
 ]

@@ -157,7 +157,7 @@ def test_a_combination_beyond_a_limit_is_refused_without_effect(monkeypatch: pyt
     assert "limits.batch_reply_bytes_max" in wire.call("ZUNION 4 a b c d")
     assert "limits.transaction_bytes_max" in wire.call("ZUNIONSTORE a 3 a b c")
     assert [300] * 5 == wire.pipeline("MULTI", *["ZINTERCARD 2 a a"] * 5, "EXEC")[-1], "memory is released"
-    monkeypatch.setattr(algebra, "READ_COST_BYTES", limits.COPIED_BYTES_MAX // 500)
+    monkeypatch.setattr(algebra, "READ_COST_BYTES", limits.WORK_BYTES_MAX // 500)
     assert wire.call("ZUNIONSTORE a 2 a b").startswith("ERR ZUNIONSTORE would read too many members")
     assert 300 == wire.call("ZCARD a")
 

@@ -103,7 +103,7 @@ def test_keyspace_events_name_the_commands(servers: RedisServers) -> None:
 
 
 def test_other_clients_cannot_read_a_collection_as_a_value(servers: RedisServers) -> None:
-    """A native get is refused, and reveals nothing of the stored root."""
+    """A `Get` is refused, and reveals nothing of the stored root."""
     fill(servers.connect(), b"h", 1)
     leader = servers.nodes.lead()
     namespace = servers.by_node[leader].services.databases.existing()[0].number

@@ -50,7 +50,7 @@ class _KeyHolders:
         """The number of clients that were asked to drop the key, and may still be using it."""
 
 
-class CopyTable:
+class CachedKeyTable:
     """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
 
     def __init__(self, totals: CacheTotals, wake: Callable[[], None]) -> None:

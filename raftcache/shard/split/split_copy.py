@@ -33,12 +33,12 @@ from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
-from raftcache.statemachine.indexes.copy_tracker import RECORD_COST_BYTES, CopyTracker
+from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseShard, ImportRecords, InternalResult, Operation, Result
-from raftcache.statemachine.operations.internal.split import copy_checksum
-from raftcache.statemachine.split import CopyBatch
+from raftcache.statemachine.operations.internal.split import split_copy_checksum
+from raftcache.statemachine.split import SplitCopyBatch
 
 LAST_STEP_BATCHES: Final = 2
 """The last step begins when the changed records fit into this many batches (`EngineSettings.split_batch_bytes`)."""
@@ -89,7 +89,7 @@ class SplitFailure:
     may_retry: bool = True
 
 
-class ShardCopy:
+class SplitCopy:
     """One leader's attempt to copy its shard into the two children, and then to close it."""
 
     def __init__(self, context: SplitContext, replica: Replica, machine: StateMachine, split: Split) -> None:
@@ -110,7 +110,7 @@ class ShardCopy:
         )
         """The cost at which any batch ends. A frame between nodes has room for this much and the largest record."""
         self._term = replica.raft.term
-        self._tracker = CopyTracker()
+        self._tracker = SplitCopyTracker()
         self._gate = SplitGate(replica.raft, self._tracker)
         self._numbers = dict.fromkeys(split.children, 0)
         """The number of the last `ImportRecords` for each child."""
@@ -169,7 +169,7 @@ class ShardCopy:
     def start(self) -> None:
         """Begins to track the shard's changes and to send its records. Both children must have all their voters."""
         self.is_started = True
-        self._machine.table.copy_tracker = self._tracker
+        self._machine.table.split_copy_tracker = self._tracker
         self.replica.writes.add_gate(self._gate)
         self.advance()
 
@@ -177,7 +177,7 @@ class ShardCopy:
         """Ends the copy: changes are no longer tracked, and writes no longer wait. Later responses are ignored."""
         if not self._gate.is_removed:
             self._gate.is_removed = True
-            self._machine.table.copy_tracker = None
+            self._machine.table.split_copy_tracker = None
             self._context.ready_queue.add(self.replica)
 
     def fail(self, failure: SplitFailure) -> None:
@@ -227,7 +227,7 @@ class ShardCopy:
     def _copy_or_pause(self, now_ns: int) -> None:
         """Sends the next batch or, if few changed records are left, pauses the writes for the last step."""
         tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
-        batch = CopyBatch(self._machine.table, tracker, self.split.at, self._command_bytes_max)
+        batch = SplitCopyBatch(self._machine.table, tracker, self.split.at, self._command_bytes_max)
         if (rate := self._context.registry.metadata.settings.jobs_bytes_per_second) != self._bytes_per_second:
             self._bytes_per_second, self._paced_until_ns = rate, 0
         if not tracker.has_passed_all:
@@ -251,7 +251,7 @@ class ShardCopy:
             self._changed_bytes_max = max(last_step_bytes, limit - batch.add_changed(self._batch_bytes) // 2)
         self._send_batch(batch, compare=False)
 
-    def _add_next_records(self, batch: CopyBatch, now_ns: int) -> None:
+    def _add_next_records(self, batch: SplitCopyBatch, now_ns: int) -> None:
         """Adds the next records in key order to `batch`, and charges them to the setting `jobs.bytes-per-second`
         unless they are needed to keep up with the clients' writes.
         """
@@ -278,7 +278,7 @@ class ShardCopy:
             close = CloseShard(self.split.first_child, self.split.at, applied)
             self._context.proposals.propose(self.replica.shard, close, self._on_close_ended)
             return
-        batch = CopyBatch(self._machine.table, self._tracker, self.split.at, self._command_bytes_max)
+        batch = SplitCopyBatch(self._machine.table, self._tracker, self.split.at, self._command_bytes_max)
         batch.add_changed(2 * LAST_STEP_BATCHES * self._batch_bytes)
         self._send_batch(batch, compare=not self._tracker.changed)
 
@@ -301,7 +301,7 @@ class ShardCopy:
 
     # --- Sending ------------------------------------------------------------------------------------------------------
 
-    def _send_batch(self, batch: CopyBatch, *, compare: bool) -> None:
+    def _send_batch(self, batch: SplitCopyBatch, *, compare: bool) -> None:
         """Sends each child its part of `batch`. With `compare`, each must then match the shard's records in its slots."""
         machine = self._machine
         ((lo, hi),) = machine.ranges
@@ -309,7 +309,7 @@ class ShardCopy:
         for child, part, slots in zip(self.split.children, batch.parts, halves, strict=True):
             if part.records or compare:
                 self._numbers[child] += 1
-                checksum = copy_checksum(*machine.table.hashes.of_range(*slots)) if compare else None
+                checksum = split_copy_checksum(*machine.table.hashes.of_range(*slots)) if compare else None
                 self._unconfirmed[child] = ImportRecords(
                     self._term, self._numbers[child], machine.revision, part.record_keys, part.records, checksum
                 )

@@ -1,7 +1,7 @@
-"""Maps the common Redis commands to single native operations of the state machine, which need no read before the write
+"""Maps the common Redis commands to single operations of the state machine, which need no read before the write
 and cannot conflict.
 
-A native operation only saves time. If a command's arguments have none, or the shard finds the operation invalid, the
+A fast path only saves time. If a command's arguments have none, or the shard finds the operation invalid, the
 command's general implementation runs and produces the error text. The tests compare both paths with Redis.
 """
 
@@ -10,7 +10,7 @@ command's general implementation runs and produces the error text. The tests com
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import SET_FLAGS, TIME_UNITS, SetOptions, TimeUnit
-from raftcache.gateway.redis.execution.command_table import Translation
+from raftcache.gateway.redis.execution.command_table import FastPathFunctions
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind
 from raftcache.statemachine.operations import (
@@ -126,22 +126,34 @@ def _ttl_reply(result: Result, unit: int) -> int:
     return (entry.ttl_ms + unit // 2) // unit if entry.ttl_ms else -1
 
 
-GET: Final[Translation[bytes]] = (lambda key: Get(key), _value_reply)
-SETEX: Final[Translation[bytes, int, bytes, TimeUnit, str]] = (_setex, _set_reply)
-GETSET: Final[Translation[bytes, bytes]] = (lambda key, value: Put(key, value, return_previous=True), _value_reply)
-SET: Final[Translation[bytes, bytes, ArgumentReader]] = (_set, _set_reply)
-SETNX: Final[Translation[bytes, bytes]] = (_setnx, _success_reply)
-GETDEL: Final[Translation[bytes]] = (lambda key: Delete(key, return_previous=True), _value_reply)
-INCR: Final[Translation[bytes, int]] = (lambda key, delta: Increment(key, delta), _number_reply)
-APPEND: Final[Translation[bytes, bytes]] = (lambda key, suffix: Append(key, suffix), _number_reply)
-EXPIRE: Final[Translation[bytes, bytes, ArgumentReader, TimeUnit]] = (_expire, _success_reply)
-TTL: Final[Translation[bytes, TimeUnit]] = (lambda key, _: TimeToLive(key), lambda _, result: _ttl_reply(result, 1000))
-PTTL: Final[Translation[bytes, TimeUnit]] = (lambda key, _: TimeToLive(key), lambda _, result: _ttl_reply(result, 1))
+GET: Final[FastPathFunctions[bytes]] = (lambda key: Get(key), _value_reply)
+SETEX: Final[FastPathFunctions[bytes, int, bytes, TimeUnit, str]] = (_setex, _set_reply)
+GETSET: Final[FastPathFunctions[bytes, bytes]] = (
+    lambda key, value: Put(key, value, return_previous=True),
+    _value_reply,
+)
+SET: Final[FastPathFunctions[bytes, bytes, ArgumentReader]] = (_set, _set_reply)
+SETNX: Final[FastPathFunctions[bytes, bytes]] = (_setnx, _success_reply)
+GETDEL: Final[FastPathFunctions[bytes]] = (lambda key: Delete(key, return_previous=True), _value_reply)
+INCR: Final[FastPathFunctions[bytes, int]] = (lambda key, delta: Increment(key, delta), _number_reply)
+APPEND: Final[FastPathFunctions[bytes, bytes]] = (lambda key, suffix: Append(key, suffix), _number_reply)
+EXPIRE: Final[FastPathFunctions[bytes, bytes, ArgumentReader, TimeUnit]] = (_expire, _success_reply)
+TTL: Final[FastPathFunctions[bytes, TimeUnit]] = (
+    lambda key, _: TimeToLive(key),
+    lambda _, result: _ttl_reply(result, 1000),
+)
+PTTL: Final[FastPathFunctions[bytes, TimeUnit]] = (
+    lambda key, _: TimeToLive(key),
+    lambda _, result: _ttl_reply(result, 1),
+)
 # These get one key: a command with more is split first.
-MGET: Final[Translation[list[bytes]]] = (lambda keys: Get(keys[0]), lambda get, result: [_value_reply(get, result)])
-DEL: Final[Translation[list[bytes]]] = (
+MGET: Final[FastPathFunctions[list[bytes]]] = (
+    lambda keys: Get(keys[0]),
+    lambda get, result: [_value_reply(get, result)],
+)
+DEL: Final[FastPathFunctions[list[bytes]]] = (
     lambda keys: Delete(keys[0]),
     lambda _, result: int(_as_write_result(result).deleted),
 )
-EXISTS: Final[Translation[list[bytes]]] = (lambda keys: TimeToLive(keys[0]), _exists_reply)
-TOUCH: Final[Translation[list[bytes]]] = (lambda keys: Get(keys[0]), _exists_reply)
+EXISTS: Final[FastPathFunctions[list[bytes]]] = (lambda keys: TimeToLive(keys[0]), _exists_reply)
+TOUCH: Final[FastPathFunctions[list[bytes]]] = (lambda keys: Get(keys[0]), _exists_reply)

@@ -1,6 +1,6 @@
 """The temporary copies of a replica's database: snapshots that it sends or receives, and the copy for a backup.
 
-A slow reader never holds a pin, because it reads such a copy.
+A slow reader never retains a commit, because it reads such a copy.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from raftcache.storage.fs.background import (
     BackgroundTask,
 )
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.state.engine import PinnedCommit, StateEngine, StateLost, StateVerifier
+from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
 from raftcache.storage.state.manifest import (
     Checkpoint,
@@ -65,9 +65,9 @@ class StateCopies:
         """The snapshots that have arrived completely, and are neither installed nor discarded yet."""
 
     def begin_snapshot(
-        self, checkpoint: Checkpoint, pin: PinnedCommit, on_done: OnSnapshot, *, uses_reserve: bool
+        self, checkpoint: Checkpoint, retained: RetainedCommit, on_done: OnSnapshot, *, uses_reserve: bool
     ) -> None:
-        """Copies and verifies the commit `pin`, which `checkpoint` describes. See `StateStore.begin_snapshot`."""
+        """Copies and verifies the commit `retained`, which `checkpoint` describes. See `StateStore.begin_snapshot`."""
         reserve = self._config.free_bytes_min // (4 if uses_reserve else 1)
         try:
             if self._copying:
@@ -76,7 +76,7 @@ class StateCopies:
         except (StorageFull, Unavailable) as error:
             self._tasks.post(partial(on_done, error))
             return
-        pin.retain()
+        retained.retain()
         self._copying = True
 
         def write(block: bytes) -> None:
@@ -86,7 +86,7 @@ class StateCopies:
                 draft.sync()
 
         def copy(task: BackgroundTask) -> None:
-            self._stream(pin, write, reserve, task)
+            self._stream(retained, write, reserve, task)
             draft.seal()
 
         def verify(task: BackgroundTask) -> Checkpoint:
@@ -102,7 +102,7 @@ class StateCopies:
                 self._discard(draft)
                 on_done(error)
 
-        self._tasks.run_reader("snapshot", pin, copy, copied)
+        self._tasks.run_reader("snapshot", retained, copy, copied)
 
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None], bytes_per_second: int = 0) -> None:
         """Copies the replica's database to a temporary file for a backup, in the background.
@@ -114,7 +114,7 @@ class StateCopies:
             self._live.flush()
             target = BackupCopy(self._directory)
             try:
-                pin = self._live.pin()
+                retained = self._live.retain_commit()
             except BaseException:
                 target.close()
                 raise
@@ -129,23 +129,23 @@ class StateCopies:
             on_done(target if error is None else error.message)
 
         rate_max = max(bytes_per_second, COPY_BYTES_PER_SECOND_MIN) if bytes_per_second else 0
-        copy = partial(self._stream, pin, target.append, self._config.free_bytes_min, rate_max=rate_max)
-        self._tasks.run_reader("backup copy", pin, copy, copied)
+        copy = partial(self._stream, retained, target.append, self._config.free_bytes_min, rate_max=rate_max)
+        self._tasks.run_reader("backup copy", retained, copy, copied)
 
     def _stream(
         self,
-        pin: PinnedCommit,
+        retained: RetainedCommit,
         write: Callable[[bytes], None],
         reserve: int,
         task: BackgroundTask,
         *,
         rate_max: int = 0,
     ) -> None:
-        """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task. Unless it is 0,
+        """Passes a copy of the commit `retained` to `write` at the configured rate, in a background task. Unless it is 0,
         `rate_max` lowers that rate to so many bytes per second.
 
         Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of
-        `PinnedCommit.stream_to`.
+        `RetainedCommit.stream_to`.
         """
         rate = self._config.copy_bytes_per_second
         rate = min(rate, rate_max or rate)
@@ -155,7 +155,7 @@ class StateCopies:
             write(block)
             task.pause(len(block) / rate if rate else 0)
 
-        pin.stream_to(paced)
+        retained.stream_to(paced)
 
     def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingSnapshotFile:
         """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.

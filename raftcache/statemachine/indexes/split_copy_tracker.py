@@ -19,7 +19,7 @@ RECORD_COST_BYTES: Final = 1 << 10
 _END: Final = table_end(TABLE_DATA)
 
 
-class CopyTracker:
+class SplitCopyTracker:
     """The progress of copying a shard's records in key order, and the records that have changed since they were
     copied. The *cost* of a record is its size plus `RECORD_COST_BYTES`.
     """
