@@ -18,7 +18,7 @@ from raftcache.ids import NODE_ADMIN, UserId
 
 NAMES_SHOWN_MAX = 10
 """The most names of users or roles that one message lists."""
-_WAY_OUT = "Nothing was changed; `--without-users` restores only the keys"
+_ADVICE = "Nothing was changed; `--without-users` restores only the keys"
 
 
 def decode_saved_table(data: bytes) -> AuthTable:
@@ -65,8 +65,8 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
     # Sessions in this cluster may belong to any id that it has given out.
     offset = own.next_user_id - 1
     users = {name: replace(user, id=UserId(user.id + offset)) for name, user in saved.users.items()}
-    twins = users.keys() & own.users.keys()
-    changed = {name for name in twins if set(users[name].roles) != set(own.users[name].roles)}
+    common_users = users.keys() & own.users.keys()
+    changed = {name for name in common_users if set(users[name].roles) != set(own.users[name].roles)}
     merged = AuthTable(
         enabled=saved.enabled,
         next_user_id=saved.next_user_id + offset,
@@ -75,10 +75,12 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
         tokens={token_id: token for token_id, token in saved.tokens.items() if token.user not in changed} | own.tokens,
     )
     if merged.next_user_id > NODE_ADMIN or len(merged.encode()) > TABLE_BYTES_MAX:
-        raise PreconditionFailed(f"the backup and this cluster together have too many users. {_WAY_OUT}")
+        raise PreconditionFailed(f"the backup and this cluster together have too many users. {_ADVICE}")
     messages = []
-    if twins:
-        messages.append(f"these users exist here already, and keep their present passwords and roles: {_listed(twins)}")
+    if common_users:
+        messages.append(
+            f"these users exist here already, and keep their present passwords and roles: {_listed(common_users)}"
+        )
     if lost := {token.user for token in saved.tokens.values()} & changed:
         messages.append(f"these users have other roles here, so their saved tokens are not restored: {_listed(lost)}")
     return merged, messages
@@ -94,12 +96,12 @@ def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: b
     if roles := {name for name, role in saved.roles.items() if own.roles.get(name, role) != role}:
         raise PreconditionFailed(
             f"these roles have other rights here than in the backup, and must be deleted first: {_listed(roles)}. "
-            f"{_WAY_OUT}"
+            f"{_ADVICE}"
         )
     certificates = {user.certificate_name for name, user in saved.users.items() if name not in own.users} - {""}
     if users := {name for name, user in own.users.items() if user.certificate_name in certificates}:
         raise PreconditionFailed(
-            f"the certificates of these users sign in as other users in the backup: {_listed(users)}. {_WAY_OUT}"
+            f"the certificates of these users sign in as other users in the backup: {_listed(users)}. {_ADVICE}"
         )
 
 

@@ -51,7 +51,7 @@ class HostedNode:
 
         Node 1 listens on the host's peer address, so it tells `init`, `node join` and `status` about the others.
         """
-        others = [seat.config() for seat in hosted_nodes(self.host)[1:]] if self.number == 1 else []
+        others = [hosted.config() for hosted in hosted_nodes(self.host)[1:]] if self.number == 1 else []
         return {each.node.name: advertised(each.listen, "peer") for each in others}
 
 
@@ -72,7 +72,7 @@ def node_addresses(listen: ListenSection, number: int) -> ListenSection:
         host, port = parse_address(address)
         return format_address((host, port + number * listen.port_step))
 
-    told = {name: shifted(name, advertise_of(listen, name)) for name in ADVERTISED_PORTS}
+    advertised_addresses = {name: shifted(name, advertise_of(listen, name)) for name in ADVERTISED_PORTS}
     return replace(
         listen,
         client=shifted("client", listen.client),
@@ -80,7 +80,7 @@ def node_addresses(listen: ListenSection, number: int) -> ListenSection:
         admin=shifted("admin", listen.admin),
         redis="",
         redis_cluster=shifted("redis_cluster", listen.redis_cluster),
-        advertise=", ".join(f"{name}={address}" for name, address in told.items() if address),
+        advertise=", ".join(f"{name}={address}" for name, address in advertised_addresses.items() if address),
     )
 
 

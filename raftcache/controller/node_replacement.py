@@ -52,13 +52,13 @@ class NodeReplacement:
     def _on_identified(self, listed: NodeMetadata, response: NodeIdentity | RaftCacheError) -> None:
         """Replaces the member `listed` by the node at its address, if that is its automatic successor."""
         if isinstance(response, IdentityMismatch):
-            self._report_stranger(listed, response.message)
+            self._report_address_taken(listed, response.message)
         if isinstance(response, RaftCacheError):
             return
         found = replace(response, address=listed.peer_address)
         succeeds = is_automatic_successor(self._registry.metadata, listed, found, self._env.realm)
         if not succeeds and found.entry.node != listed.node:
-            self._report_stranger(listed, f"it is node {found.entry.name} ({found.entry.node})")
+            self._report_address_taken(listed, f"it is node {found.entry.name} ({found.entry.node})")
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             unchanged = metadata.nodes.get(listed.node) == listed
@@ -70,7 +70,7 @@ class NodeReplacement:
 
         self._metadata.update(transform, partial(self._invite, found.entry))
 
-    def _report_stranger(self, listed: NodeMetadata, reason: str) -> None:
+    def _report_address_taken(self, listed: NodeMetadata, reason: str) -> None:
         """Logs `address_taken` once, unless the member's entry has changed since its address was probed."""
         if listed.node not in self._reported and self._registry.metadata.nodes.get(listed.node) == listed:
             self._reported.add(listed.node)

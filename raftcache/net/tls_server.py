@@ -40,11 +40,11 @@ CONTENDED_HANDSHAKE_SECONDS = 1.0
 """
 WAITING_MAX = 16
 """The default for the most accepted connections whose handshake has not begun. Each holds one file descriptor."""
-ACCEPTS_PER_TURN = 128
-"""The most connections accepted in one event loop iteration. It far exceeds `HANDSHAKES_PER_TURN`, so that the kernel's
-queue empties even if connections arrive faster than handshakes end.
+ACCEPTS_PER_ITERATION = 128
+"""The most connections accepted in one event loop iteration. It far exceeds `HANDSHAKES_PER_ITERATION`, so that the
+kernel's queue empties even if connections arrive faster than handshakes end.
 """
-HANDSHAKES_PER_TURN = 8
+HANDSHAKES_PER_ITERATION = 8
 """The most handshakes begun in one event loop iteration. Each takes about a millisecond of CPU time."""
 TIMEOUT_CHECK_SECONDS = 0.1
 """The interval between two checks for slow handshakes and connections, while connections are waiting."""
@@ -199,7 +199,7 @@ class TlsServer:
 
     def _accept(self, listening: socket.socket) -> None:
         """Queues new connections for their handshake. It pauses if the system is out of descriptors or memory."""
-        for _ in range(min(ACCEPTS_PER_TURN, self._waiting_max // 2)):
+        for _ in range(min(ACCEPTS_PER_ITERATION, self._waiting_max // 2)):
             try:
                 arrived, address = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -257,7 +257,7 @@ class TlsServer:
         if self._waiting and not self._check_scheduled:
             self._check_scheduled = True
             self._loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
-        for _ in range(min(HANDSHAKES_PER_TURN, len(self._ready))):
+        for _ in range(min(HANDSHAKES_PER_ITERATION, len(self._ready))):
             counts = Counter(pending.host for pending in self._handshakes.values())
             host = min(reversed(self._ready.groups), key=counts.__getitem__)
             # The last quarter is kept for hosts with few handshakes, so that they need not wait for a cancellation.

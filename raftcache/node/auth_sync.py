@@ -56,14 +56,14 @@ class AuthSync:
         authorizer: Authorizer,
         *,
         grace_ms: int,
-        was_closed: bool = False,
+        had_access_control: bool = False,
         plain_peer_port: bool = False,
     ) -> None:
-        """`was_closed` says that the data directory has started over as a new node, and that access control may have
-        been on before. The node then refuses clients until it is in a cluster again. `plain_peer_port` is only
+        """`had_access_control` says that the data directory has started over as a new node, and that access control may
+        have been on before. The node then refuses clients until it is in a cluster again. `plain_peer_port` is only
         reported, in `NodeAuthState`.
         """
-        self._was_closed = was_closed
+        self._was_closed = had_access_control
         self._plain_peer_port = plain_peer_port
         self._node = node
         self._authorizer = authorizer

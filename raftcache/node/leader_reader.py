@@ -92,7 +92,7 @@ class LeaderReader:
         if isinstance(result, Failure):
             raise error_from_reason(result.reason, result.message, definite=True)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        if self._has_moved() or machine.read_hid_expired_key:
+        if self._has_advanced() or machine.read_hid_expired_key:
             self.is_snapshot = False
         return result.entry
 
@@ -121,7 +121,7 @@ class LeaderReader:
         self.check_leader()
         table = self._machine.table
         try:
-            if self._has_moved():
+            if self._has_advanced():
                 self.is_snapshot = False
             if not self.is_snapshot and self._unchanged is not owner:
                 current = table.stored(owner.key, namespace)
@@ -168,7 +168,7 @@ class LeaderReader:
         if isinstance(result, Failure):
             raise error_from_reason(result.reason, result.message, definite=True)
         assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
-        if self._has_moved():
+        if self._has_advanced():
             self.is_snapshot = False
         return result, machine.table.work_bytes - before
 
@@ -181,7 +181,7 @@ class LeaderReader:
         namespaces = self._machine.namespaces
         if refusal := namespaces.refusal(namespace):
             raise error_from_reason(refusal.reason, refusal.message, definite=True)
-        if self._has_moved():
+        if self._has_advanced():
             self.is_snapshot = False
         return namespaces.key_set_tag_of(namespace)
 
@@ -190,7 +190,7 @@ class LeaderReader:
         longer leads or its state is damaged.
         """
         self.check_leader()
-        if self._has_moved():
+        if self._has_advanced():
             self.is_snapshot = False
         try:
             return self._machine.table.stored(key, namespace) is not None
@@ -203,7 +203,7 @@ class LeaderReader:
         """
         return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)
 
-    def _has_moved(self) -> bool:
+    def _has_advanced(self) -> bool:
         """Returns whether the state machine has applied anything since the last read, or is in the middle of an atomic
         command. It notes where the state machine is now.
         """

@@ -112,8 +112,8 @@ def change_configuration(current: Configuration, change: ConfigurationChange) ->
     if any(replica <= 0 for replica in named):
         raise PreconditionFailed(f"replica ids start at 1: {sorted(named)}")
     members = {*current.voters, *current.learners}
-    if strangers := sorted(set(change.remove) - members):
-        raise PreconditionFailed(f"these replicas are not members, and cannot be removed: {strangers}")
+    if non_members := sorted(set(change.remove) - members):
+        raise PreconditionFailed(f"these replicas are not members, and cannot be removed: {non_members}")
     if already := sorted(set(change.add_voters) & set(current.voters)):
         raise PreconditionFailed(f"these replicas are voters already: {already}")
     if already := sorted(set(change.add_learners) & set(current.learners)):

@@ -31,7 +31,7 @@ RECENT_BYTES_MAX = 16 << 20
 """The most bytes of entries to keep in memory when they are durable but not yet handed out for apply. Beyond it they
 are read back from storage when needed. It is twice a leader's in-flight window of 8 MiB.
 """
-PAGE_ENTRIES_MAX = 64
+APPLY_ENTRIES_MAX = 64
 """The maximum number of entries handed out for apply at once, which is a few milliseconds of work. A limit on bytes
 alone would admit tens of thousands of small entries, and a node that replays them would be silent for longer than an
 election timeout.
@@ -243,9 +243,9 @@ class RaftLog:
         self._recent_bytes = data_bytes_of(self._recent)
         keep = Index(index - 1)
         self.last_index, self.last_term = keep, term
-        self._cut_durability(keep)
+        self._lower_durable(keep)
 
-    def _cut_durability(self, keep: Index) -> None:
+    def _lower_durable(self, keep: Index) -> None:
         """Stops the entries after `keep` from counting as written or durable, even when writes in flight complete."""
         self.writing = min(self.writing, keep)
         self.durable = min(self.durable, keep)
@@ -264,7 +264,7 @@ class RaftLog:
         """Replaces the whole log by a received snapshot. The entries in storage are ignored from now on."""
         assert meta.index > self.commit, f"snapshot {meta.index} is not news: commit is {self.commit}"
         # What was committed is a prefix of the snapshot and stays durable until the snapshot itself is.
-        self._cut_durability(min(self.commit, meta.index))
+        self._lower_durable(min(self.commit, meta.index))
         self.writing = meta.index
         self._recent = []
         self._recent_bytes = 0
@@ -353,12 +353,12 @@ class RaftLog:
         )
 
     def take_committed(self, bytes_max: int) -> list[LogEntry]:
-        """Returns the next committed entries to apply, up to `bytes_max` payload bytes and `PAGE_ENTRIES_MAX` entries.
+        """Returns the next committed entries to apply, up to `bytes_max` payload bytes and `APPLY_ENTRIES_MAX` entries.
         It returns only entries that are durable on this replica (etcd #14370).
         """
         if not self.can_apply():
             return []
-        hi = Index(min(self.commit, self.durable, self.applying + PAGE_ENTRIES_MAX) + 1)
+        hi = Index(min(self.commit, self.durable, self.applying + APPLY_ENTRIES_MAX) + 1)
         entries = self.entries(Index(self.applying + 1), hi, bytes_max)
         self.applying = entries[-1].index
         self._trim()

@@ -19,7 +19,7 @@ from raftcache.net.addresses import parse_address
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.node import Node
 from raftcache.server.loop import Ticker
-from raftcache.server.node_files import was_closed_before_quarantine
+from raftcache.server.node_files import had_access_control_before_quarantine
 from raftcache.server.system.audit_output import AuditOutput
 from raftcache.server.system.node_secrets import DIGEST_VARIABLE, read_bootstrap_token, write_admin_token
 from raftcache.storage.fs.disk import OsDisk
@@ -99,9 +99,15 @@ class AccessControl:
         )
         self._secrets = NodeSecrets(config, node, self.authorizer, supervised=supervised)
         plain_peer_port = not (tls_of(config.tls, "peer").cert or is_loopback(parse_address(config.listen.peer)[0]))
-        was_closed = node.cluster is None and was_closed_before_quarantine(OsDisk(), config.node.data_dir)
+        had_access_control = node.cluster is None and had_access_control_before_quarantine(
+            OsDisk(), config.node.data_dir
+        )
         self.sync = AuthSync(
-            node, self.authorizer, grace_ms=config.auth.grace_ms, was_closed=was_closed, plain_peer_port=plain_peer_port
+            node,
+            self.authorizer,
+            grace_ms=config.auth.grace_ms,
+            had_access_control=had_access_control,
+            plain_peer_port=plain_peer_port,
         )
         self._ticker = Ticker(clock, TICK_NS, self.sync.tick)
 

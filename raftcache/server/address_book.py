@@ -66,7 +66,7 @@ class AddressBook:
             self.addresses = {n: a for n, a in self.addresses.items() if n in members or n == node}
         self._save()
 
-    def on_met(self, node: NodeId) -> None:
+    def on_peer_progress(self, node: NodeId) -> None:
         """Writes `last_seen[node]` to the progress file, at once or after the running sync."""
         if self._syncing:
             self._unwritten.add(node)
@@ -93,7 +93,7 @@ class AddressBook:
         """Writes the peers' log positions that were held back while their file was being fsynced."""
         self._syncing = False
         while self._unwritten:
-            self.on_met(self._unwritten.pop())
+            self.on_peer_progress(self._unwritten.pop())
 
     def _peer_boots(self) -> list[object]:
         """Returns the peers' incarnations and boot ids. A change of them must be saved at once."""

@@ -171,7 +171,7 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
     return 2 * sum(voter.node != data.identity.node for voter in voters) > len(voters)
 
 
-def was_closed_before_quarantine(disk: Disk, home: str) -> bool:
+def had_access_control_before_quarantine(disk: Disk, home: str) -> bool:
     """Returns whether `home` has quarantined files that are unreadable, or whose cluster had access control on."""
     try:
         return any(read_metadata(disk, path).auth.enabled for path in quarantine.list_quarantined(disk, home))

@@ -101,7 +101,7 @@ class NodePeerHandler:
         self.book.on_address(node, format_address(address), members)
 
     def on_durable_position(self, node: NodeId) -> None:
-        self.book.on_met(node)
+        self.book.on_peer_progress(node)
 
     def on_housekeeping(self) -> None:
         self.book.tick()

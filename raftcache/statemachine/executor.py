@@ -18,7 +18,7 @@ from raftcache.statemachine.model.collection_records import wrong_type_error
 from raftcache.statemachine.model.layout import (
     FIRST_NAMED_NAMESPACE,
 )
-from raftcache.statemachine.model.limits import ASKED_KEY_BYTES_MAX, CEILINGS, describe_key
+from raftcache.statemachine.model.limits import CEILINGS, LOOKUP_KEY_BYTES_MAX, describe_key
 from raftcache.statemachine.model.restore_revisions import session_number_min
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations import (
@@ -185,7 +185,7 @@ class OperationExecutor:
                     return _misrouted_failure(key, slot)
                 if not self._keys.owned[slot]:
                     return self._wrong_shard(slot)
-            if len(key) > ASKED_KEY_BYTES_MAX or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
+            if len(key) > LOOKUP_KEY_BYTES_MAX or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
                 return _failed_check(operation)
             if failure := self._keys.namespaces.refusal(namespace, namespaces_epoch):
                 return failure

@@ -4,7 +4,7 @@
     each range      has all the keys that the fingerprints know
 
 Caveat: ascending keys may arrive faster than the pass reads. The pass then ends before the last record, and says so
-(`is_complete`). Its caller must then verify a pinned commit instead.
+(`is_complete`). Its caller must then verify a retained commit instead.
 """
 
 from collections.abc import Callable

@@ -34,7 +34,8 @@ class SplitCopyBatch:
         self._bytes_max = bytes_max
 
     def add_changed(self, bytes_max: int) -> int:
-        """Adds records that have changed since they were copied, up to a cost of about `bytes_max` (see `SplitCopyTracker`).
+        """Adds records that have changed since they were copied, up to a cost of about `bytes_max` (see
+        `SplitCopyTracker`).
         Returns their cost.
 
         Raises: `Corruption`, `UnsupportedVersion`.

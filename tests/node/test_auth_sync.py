@@ -15,7 +15,7 @@ from raftcache.ids import CATALOG_SHARD
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync
 from raftcache.server.http.readiness import is_serving, readiness_checks
-from raftcache.server.node_files import was_closed_before_quarantine
+from raftcache.server.node_files import had_access_control_before_quarantine
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.storage.quarantine import quarantine
 from tests.framework.auth import ADDRESS, AuthBench
@@ -192,12 +192,14 @@ def test_node_that_starts_over_stays_closed_until_it_is_in_a_cluster_again() -> 
     cluster.outer.stop()
     for node in (open_node, cluster.outer):
         quarantine(node.disk, "data")
-    assert [False, True] == [was_closed_before_quarantine(node.disk, "data") for node in (open_node, cluster.outer)]
+    assert [False, True] == [
+        had_access_control_before_quarantine(node.disk, "data") for node in (open_node, cluster.outer)
+    ]
     open_node.disk.flip_bit("data/quarantine/1/metadata.json", 40, 2)
-    assert was_closed_before_quarantine(open_node.disk, "data")
+    assert had_access_control_before_quarantine(open_node.disk, "data")
 
     successor, cluster.authorizer = cluster.nodes.add(), standalone_authorizer()
-    cluster.sync = AuthSync(successor.server, cluster.authorizer, grace_ms=GRACE_MS, was_closed=True)
+    cluster.sync = AuthSync(successor.server, cluster.authorizer, grace_ms=GRACE_MS, had_access_control=True)
     assert "UNAVAILABLE" == cluster.outcome(b"")
     join(cluster.nodes, successor, cluster.nodes.lead(CATALOG_SHARD))
     assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())

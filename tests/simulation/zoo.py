@@ -834,7 +834,7 @@ def newest_claim_holds(patch: Patches) -> None:
 
 @_bug("a slot forgets the tokens that it has seen", "Jepsen on etcd 3.4.3: locks without fencing lose updates", "lock")
 def fence_not_raised(patch: Patches) -> None:
-    patch.set(leases, "raise_fence", lambda table, key, value: None)
+    patch.set(leases, "store_fence", lambda table, key, value: None)
 
 
 # --- Eviction -----------------------------------------------------------------------------------------------------------

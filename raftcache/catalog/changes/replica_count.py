@@ -163,8 +163,8 @@ def next_step(change: ReplicaCountChange, shard: ShardId, raft: Raft, *, lag_ent
 
 def _growth_step(incoming: tuple[ReplicaId, ...], raft: Raft, lag_entries_max: int) -> ChangeStep:
     """Returns the leader's next step towards making all of `incoming` voters at once."""
-    if strangers := tuple(replica for replica in incoming if replica not in raft.configuration.learners):
-        return ReconfigureStep(ConfigurationChange(add_learners=strangers), "the learners to be recorded")
+    if unlisted := tuple(replica for replica in incoming if replica not in raft.configuration.learners):
+        return ReconfigureStep(ConfigurationChange(add_learners=unlisted), "the learners to be recorded")
     for learner in incoming:
         if behind := learner_lag(raft, learner, lag_entries_max):
             return WaitStep(behind, learner)

@@ -81,7 +81,11 @@ def recover(
         raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
     if output == JSON:
         shards = [_shard_document(recovery, finding) for finding in findings]
-        found = {"cluster": str(recovery.cluster), "access_control": _switch_name(recovery.auth), "shards": shards}
+        found = {
+            "cluster": str(recovery.cluster),
+            "access_control": _access_control_state(recovery.auth),
+            "shards": shards,
+        }
         write_json("recover", found | {"notes": recovery.notes, "backup": name})
     elif name is not None:
         init = "raftcache init --for-restore" + (" --admin NAME" if auth.enabled else "")
@@ -89,7 +93,7 @@ def recover(
         click.echo(f"  raftcache backup restore {hide_passwords(location or '')} {name} --endpoints NEW_NODE")
 
 
-def _switch_name(auth: "AuthTable | None") -> str:
+def _access_control_state(auth: "AuthTable | None") -> str:
     """Returns whether access control is "on", "off" or "unknown"."""
     return "unknown" if auth is None else "on" if auth.enabled else "off"
 
@@ -116,7 +120,7 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
     ]
-    access = f"access control: {_switch_name(recovery.auth)}"
+    access = f"access control: {_access_control_state(recovery.auth)}"
     if recovery.auth is not None and recovery.auth.users:
         access += f", {plural(len(recovery.auth.users), 'user')}; revocations that these directories missed are undone"
     numbers = ("SHARD", "KEYS", "UP TO ENTRY", "UNCONFIRMED")

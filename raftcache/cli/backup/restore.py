@@ -29,7 +29,7 @@ from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.config.quantities import MIB
 from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import PermissionDenied, Unauthenticated, ValueTooLarge
-from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, pages_ever_of
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, last_page_number_of
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_in
@@ -246,7 +246,7 @@ def _records_to_restore(
             if entry.expiry_ms:
                 saved.expire_at_ms, saved.sliding_ttl_ms = head.wall_clock_expiry(entry.expiry_ms), entry.sliding_ms
             yield number, saved
-        elif entry.root and pages_ever_of(entry.root):
+        elif entry.root and last_page_number_of(entry.root):
             key, ranges = garbage_of_root(slot, entry.root)
             yield GARBAGE, admin_pb2.SavedKey(key=key, value=ranges, version=1)
 

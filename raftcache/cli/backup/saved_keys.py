@@ -20,9 +20,9 @@ from raftcache.statemachine.collections.stream import EntryStream, format_id
 from raftcache.statemachine.model.collection_records import (
     PAGES,
     id_of_root,
+    last_page_number_of,
     page_prefix,
     page_record_key,
-    pages_ever_of,
     parse_page_key,
 )
 from raftcache.statemachine.model.layout import decode_record, namespace_of
@@ -74,7 +74,7 @@ def read_namespace(
             entry = decode_record(key, record)
             if entry.lease or not shard.head.owns(slot_in(namespace, entry.key)):
                 continue
-            if entry.root and pages_ever_of(entry.root):
+            if entry.root and last_page_number_of(entry.root):
                 roots.put(key, record)
                 prefixes.add(prefix_of(entry))
             else:

@@ -132,13 +132,13 @@ def _without_credentials(environ: Mapping[str, str]) -> dict[str, str]:
 
 def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, held: Lock[Event], ttl: float) -> int:
     """Runs `command`, forwards signals to it, and kills it if the lock is lost. Returns its exit status."""
-    told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
+    lock_variables = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
-    apart = not os.isatty(0)
+    own_process_group = not os.isatty(0)
     received: list[int] = []
 
     def send(number: int) -> None:
-        if apart:
+        if own_process_group:
             with suppress(ProcessLookupError):
                 os.killpg(program.pid, number)
         elif number not in TERMINAL_SIGNALS:
@@ -147,10 +147,12 @@ def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, h
     # Ctrl-Z would stop the lock's renewals but not a program in another process group.
     with (
         _signal_handlers(FORWARDED_SIGNALS, lambda number, _: received.append(number)),
-        _signal_handlers([signal.SIGTSTP] if apart else [], lambda *_: None),
+        _signal_handlers([signal.SIGTSTP] if own_process_group else [], lambda *_: None),
     ):
         try:
-            program = subprocess.Popen(command, env=environ | told, process_group=0 if apart else None)
+            program = subprocess.Popen(
+                command, env=environ | lock_variables, process_group=0 if own_process_group else None
+            )
         except OSError as error:
             raise CliError(f"{command[0]} cannot be run: {error.strerror}", code=ExitCode.USAGE) from error
         while program.poll() is None:

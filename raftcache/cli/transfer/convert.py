@@ -65,7 +65,9 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:
-    """Copies all keys of the namespace of `source` into that of `temporary`. Raises: `CliError` if a key has a lease."""
+    """Copies all keys of the namespace of `source` into that of `temporary`. Raises: `CliError` if a key
+    has a lease.
+    """
     with open_client(source) as reader, open_client(temporary) as writer:
         clock = ClusterClock(writer)
         clock.now_ms()

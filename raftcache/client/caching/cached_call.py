@@ -244,8 +244,8 @@ class CachedCall:
         entry = found.entry
         if entry is None or len(entry.value) < _HEADER.size:
             return None
-        _, seal, stale_seconds, is_none = _HEADER.unpack_from(entry.value)
-        if seal != self._fingerprint(found, [b"" if tag is None else tag.value for tag in found.tags]):
+        _, fingerprint, stale_seconds, is_none = _HEADER.unpack_from(entry.value)
+        if fingerprint != self._fingerprint(found, [b"" if tag is None else tag.value for tag in found.tags]):
             return None
         try:
             value = None if is_none else self._policy.codec.decode(entry.value[_HEADER.size :])

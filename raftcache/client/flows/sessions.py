@@ -1,6 +1,6 @@
 """The client's side of exactly-once writes: one session for each shard, shared by all threads or tasks of a process.
 
-A write reserves its session's next sequence number. The write is sent with that stamp as often
+A write reserves its session's next sequence number. The write is sent with that number as often
 as necessary, and the shard applies it once. The number is released when the outcome is known, or the caller has given
 up. The shard may forget all sequence numbers below the first one that is still in flight.
 
@@ -8,12 +8,13 @@ Rules of this file:
 - the first write that needs a session opens it, and the others wait;
 - at most `WINDOW` sequence numbers are in use, counted from the first one in flight. The shard refuses more, so callers
   wait while the window is full;
-- a sequence number may be released while a copy of its write is still on the network. Each write tells the shard the first
-  number in flight, and the shard never applies a lower one;
-- a signal handler may raise between any two lines, so that a sequence number is never released. After such an interrupt, a
-  session whose window is full is replaced instead of waited for. Writes that have its sequence numbers go on using it;
-- the session of a shard that was split is forgotten. Writes that have its sequence numbers go on using it, because only that
-  shard knows whether they took effect;
+- a sequence number may be released while a copy of its write is still on the network. Each write tells the shard the
+  first number in flight, and the shard never applies a lower one;
+- a signal handler may raise between any two lines, so that a sequence number is never released. After such an
+  interrupt, a session whose window is full is replaced instead of waited for. Writes that have its sequence numbers go
+  on using it;
+- the session of a shard that was split is forgotten. Writes that have its sequence numbers go on using it, because only
+  that shard knows whether they took effect;
 - sessions belong to one process. Two processes that numbered their writes in one session would get each other's
   responses.
 """

@@ -117,7 +117,7 @@ class _Planner:
     def __init__(self, cluster: ClusterView) -> None:
         self.moves = 0
         """The number of the balancer's replica moves: those in progress, and those of this plan."""
-        self._leads = 0
+        self._leader_changes = 0
         # Each move is a job, and half of the open jobs stay free for operators.
         self._heals_max = min(max(HEALS_MAX, 2 * cluster.settings.jobs_moves_max), OPEN_JOBS_MAX // 2)
         self._moves_max = max(MOVES_MAX, cluster.settings.jobs_moves_max // 2)
@@ -215,7 +215,7 @@ class _Planner:
     def relieve_lagging_nodes(self) -> Decisions:
         """Yields decisions that move the leadership of shards away from nodes whose event loop keeps running late."""
         for shard in self._shards:
-            if self._leads >= LEADER_CHANGES_MAX:
+            if self._leader_changes >= LEADER_CHANGES_MAX:
                 return
             if shard.shard not in self._busy_shards and self._nodes[shard.voters[0]].health is NodeHealth.LAGGING:
                 if (next_leader := self._next_leader(shard)) is not None:
@@ -297,7 +297,7 @@ class _Planner:
         """Yields changes of preferred leaders, from the nodes with the highest scores to those with the lowest."""
         scores = self._leaders
         sources = scores.ascending(self._eligible_nodes)
-        while sources and self._leads < LEADER_CHANGES_MAX:
+        while sources and self._leader_changes < LEADER_CHANGES_MAX:
             source = sources.pop()
             for number in scores.shards_on(source):
                 shard = self._by_id[number]
@@ -421,7 +421,7 @@ class _Planner:
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
         """Counts a leader change in the nodes' planned load, and returns it as a decision."""
-        self._leads += 1
+        self._leader_changes += 1
         self._busy_shards.add(shard.shard)
         if shard.shard != CATALOG_SHARD:
             self._leaders.move(shard.shard, shard.voters[0], target)

@@ -69,7 +69,7 @@ class SplitTrigger(Enum):
 class SplitObservations:
     """What the catalog's leader has observed over several balancing rounds, as far as automatic splits depend on it."""
 
-    calm_ms: int = 0
+    all_healthy_ms: int = 0
     """For how long all nodes have been up and have had disk space."""
     hot_ms: dict[ShardId, int] = field(default_factory=dict)
     """For each shard that is hot now, how long it has been."""
@@ -79,8 +79,8 @@ class SplitObservations:
     """Whether the balancer was free to use all nodes in its last round, and had nothing to do."""
 
     def record_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> None:
-        """Updates `calm_ms` and `hot_ms`. `passed_ms` is the time since the previous round."""
-        self.calm_ms = 0 if _node_trouble(metadata, cluster) else self.calm_ms + passed_ms
+        """Updates `all_healthy_ms` and `hot_ms`. `passed_ms` is the time since the previous round."""
+        self.all_healthy_ms = 0 if _node_trouble(metadata, cluster) else self.all_healthy_ms + passed_ms
         self.hot_ms = {shard: self.hot_ms.get(shard, 0) + passed_ms for shard in _hot_shards(cluster)}
 
 
@@ -114,10 +114,10 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
     plan.is_pending = any(isinstance(job.spec, SplitSpec) and job.state is JobState.RUNNING for job in open_jobs)
     receivers = _receivers(cluster)
     idle = _idle_nodes(cluster, seen, receivers)
-    is_paused, resting = _pauses(metadata, now_ms)
+    is_paused, backed_off = _pauses(metadata, now_ms)
     candidates = _candidates(cluster, seen, idle)
-    divisible = _divisible(metadata, [each for each in candidates if each[0].shard not in resting], seen, plan)
-    held_back = [each for each in candidates if each[0].shard in resting]
+    divisible = _divisible(metadata, [each for each in candidates if each[0].shard not in backed_off], seen, plan)
+    held_back = [each for each in candidates if each[0].shard in backed_off]
     held_back += [(each[0], each[1]) for each in divisible if is_paused]
     plan.notices += [
         f"{_describe_need(metadata, waiting, why)}, and waits because a split has failed or was cancelled; "
@@ -151,7 +151,7 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
         return plan
     plan.is_pending = True
     is_whole = not shard.busy and len(shard.live_voters) == len(shard.voters)
-    is_quiet = not open_jobs and not cluster.operator_active and seen.calm_ms >= settings.balance_after_ms
+    is_quiet = not open_jobs and not cluster.operator_active and seen.all_healthy_ms >= settings.balance_after_ms
     if at is not None and is_whole and is_quiet:
         plan.split, plan.reason = SplitSpec(shard.shard, at), _describe_reason(cluster, shard, trigger, idle)
     return plan
@@ -309,7 +309,7 @@ def _pauses(metadata: ClusterMetadata, now_ms: int) -> tuple[bool, set[ShardId]]
     def wait_ms(failures: int) -> int:
         return settings.balance_after_ms << min(failures, DOUBLINGS_MAX)
 
-    is_paused, resting, failures_in_a_row = False, set(), 0
+    is_paused, backed_off, failures_in_a_row = False, set(), 0
     failures: dict[ShardId, int] = {}
     for _, job in sorted(metadata.jobs.items()):
         if not isinstance(job.spec, SplitSpec) or job.is_open:
@@ -318,15 +318,15 @@ def _pauses(metadata: ClusterMetadata, now_ms: int) -> tuple[bool, set[ShardId]]
         if job.state is JobState.CANCELLED or job.note.startswith(CANCEL_TOO_LATE):
             is_paused |= is_recent(job, CANCEL_WAITS * settings.balance_after_ms)
             if is_recent(job, settings.balance_pin_ms):
-                resting.add(shard)
+                backed_off.add(shard)
         elif job.state is JobState.DONE:
             failures_in_a_row = 0
         elif job.origin.by == BY_PLANNER:
             failures_in_a_row, failures[shard] = failures_in_a_row + 1, failures.get(shard, 0) + 1
             is_paused |= is_recent(job, wait_ms(failures_in_a_row))
             if is_recent(job, 2 * wait_ms(failures[shard])):
-                resting.add(shard)
-    return is_paused, resting
+                backed_off.add(shard)
+    return is_paused, backed_off
 
 
 # --- Messages -------------------------------------------------------------------------------------------------------------

@@ -26,7 +26,7 @@ from raftcache.net.http2.frames import DATA, END_HEADERS, END_STREAM, HEADERS, W
 from raftcache.net.http2.hpack import Fields, HpackEncoder
 from raftcache.net.http2.stream import Http2Stream
 
-_DATA_PREFIX: Final = struct.Struct(">HBH").pack
+_FRAME_PREFIX: Final = struct.Struct(">HBH").pack
 """Packs the five bytes of a frame header before the stream id: the length (upper 16 bits, lower 8 bits), and type and
 flags.
 """
@@ -116,7 +116,7 @@ class Http2Sender:
         )
         before, block, before_last, block_last = framed or self._encode_response_frames(template)
         stream_id = stream.id.to_bytes(4, "big")
-        prefix = _DATA_PREFIX(length >> 8, length & 0xFF, _DATA_ON)
+        prefix = _FRAME_PREFIX(length >> 8, length & 0xFF, _DATA_ON)
         self.out.append(
             b"".join((before, stream_id, block, prefix, stream_id, body, before_last, stream_id, block_last))
         )
@@ -145,7 +145,7 @@ class Http2Sender:
         )
         before, block = framed or self._encode_request_frame(template)
         stream_id = stream.id.to_bytes(4, "big")
-        prefix = _DATA_PREFIX(length >> 8, length & 0xFF, _DATA_LAST)
+        prefix = _FRAME_PREFIX(length >> 8, length & 0xFF, _DATA_LAST)
         self.out.append(b"".join((before, stream_id, block, prefix, stream_id, body)))
         stream.local_ended = True
         self.finished += 1
@@ -319,9 +319,9 @@ class Http2Sender:
         before = self._encoder.table_version
         block, block_last = self._encoder.encode(template.head), self._encoder.encode(template.trailers)
         framed = (
-            _DATA_PREFIX(len(block) >> 8, len(block) & 0xFF, _HEADERS_ON),
+            _FRAME_PREFIX(len(block) >> 8, len(block) & 0xFF, _HEADERS_ON),
             block,
-            _DATA_PREFIX(len(block_last) >> 8, len(block_last) & 0xFF, _HEADERS_LAST),
+            _FRAME_PREFIX(len(block_last) >> 8, len(block_last) & 0xFF, _HEADERS_LAST),
             block_last,
         )
         if self._response_frames_version != self._encoder.table_version:
@@ -338,7 +338,7 @@ class Http2Sender:
         before = self._encoder.table_version
         block = self._encoder.encode(template.head)
         assert len(block) <= frames.FRAME_BYTES_DEFAULT, f"a request's head of {len(block)} bytes"
-        framed = (_DATA_PREFIX(len(block) >> 8, len(block) & 0xFF, _HEADERS_ON), block)
+        framed = (_FRAME_PREFIX(len(block) >> 8, len(block) & 0xFF, _HEADERS_ON), block)
         if (
             self._request_frames_version != self._encoder.table_version
             or len(self._request_frames) >= TEMPLATES_KEPT_MAX

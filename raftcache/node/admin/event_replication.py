@@ -1,8 +1,8 @@
 """Copies each node's events to a few *event peers*, normally those of the catalog, so that the events survive the loss
 of their node.
 
-Event peers send their events to each other too. So a new event peer gets the history from the others, and one with a damaged
-file gets its events back. An event is an immutable line, so merging two journals is a union of sets.
+Event peers send their events to each other too. So a new event peer gets the history from the others, and one with a
+damaged file gets its events back. An event is an immutable line, so merging two journals is a union of sets.
 
 Rules of this file:
 - events never go through Raft. They are needed most when the catalog has no quorum, and a storm of them must not delay
@@ -46,7 +46,7 @@ class _EventPeerProgress:
     """Which of this node's events one event peer has stored."""
 
     run: str = ""
-    """The id of the event peer's process that confirmed `stored`. After a restart the event peer may have lost some events."""
+    """The id of the event peer's process that confirmed `stored`. After a restart it may have lost some events."""
     stored: set[str] = field(default_factory=set)
     """The event lines that the event peer has confirmed."""
     version: int = 0

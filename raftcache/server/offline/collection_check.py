@@ -11,9 +11,9 @@ from raftcache.statemachine.model.collection_records import (
     PAGES,
     ROOT_HEAD,
     id_of_root,
+    last_page_number_of,
     page_prefix,
     page_record_key,
-    pages_ever_of,
     parse_page_key,
     root_head_of,
 )
@@ -40,7 +40,7 @@ def check_collections(table: KeyTable) -> list[bytes]:
     used: dict[bytes, set[int]] = {}
     broken: list[bytes] = []
     for record_key, record in table.records.scan(TABLE_DATA, table_end(TABLE_DATA)):
-        if (head := root_head_of(record)) and pages_ever_of(head):
+        if (head := root_head_of(record)) and last_page_number_of(head):
             entry, prefix = decode_record(record_key, record), page_prefix(slot_of_record(record_key), id_of_root(head))
             numbers = _pages_of(table, entry, prefix)
             if numbers is None:

@@ -287,7 +287,7 @@ def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it
     if isinstance(operation, Evict):
         long_keys = [key for key in operation.keys if len(key) > PLAIN_KEY_BYTES_MAX]
-        found = [table.stored_under(key, operation.namespace) for key in long_keys]
+        found = [table.get_by_stored_key(key, operation.namespace) for key in long_keys]
         plain = [key for key in operation.keys if len(key) <= PLAIN_KEY_BYTES_MAX]
         return [prefix + key for key in plain + [entry.key for entry in found if entry is not None]]
     if isinstance(operation, Restore):

@@ -157,8 +157,8 @@ class Evictor:
         behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
         capacity = namespaces.capacity(namespace)
         excess = max(0, used.keys - capacity)
-        rides = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
-        due = at_once or (not progress.failed and (behind or progress.evict_again or rides))
+        can_share_entry = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
+        due = at_once or (not progress.failed and (behind or progress.evict_again or can_share_entry))
         if progress.awaits_caches and not at_once:
             return False
         if progress.in_flight or not due:

@@ -221,7 +221,7 @@ def _add_received(task: WarmupTask) -> None:
     policy, size = task.policy, 0
     while task.received and size < STEP_BYTES:
         key, score = task.received.popleft()
-        entry = task.table.stored_under(key, task.namespace)
+        entry = task.table.get_by_stored_key(key, task.namespace)
         if entry is not None and not entry.lease:
             size += len(entry.key) + len(entry.value)
             policy.add_from_peer(key, score)
@@ -241,5 +241,5 @@ def _add_stored(task: WarmupTask) -> None:
                 return
             size += len(record)
             if not entry.lease:
-                policy.add_found(key, max(0, task.revision - entry.mod_revision))
+                policy.add_by_age(key, max(0, task.revision - entry.mod_revision))
     policy.complete = True

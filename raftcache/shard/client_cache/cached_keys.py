@@ -145,7 +145,7 @@ class CachedKeyTable:
     def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
         """Frees the copies of the delegation's recalls, up to and including the one numbered `number`."""
         while delegation.recalls and delegation.recalls[0].number <= number:
-            delegation.client.judge_recall(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
+            delegation.client.record_recall_latency(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
             self._free_oldest_recall(delegation)
 
     def _free_oldest_recall(self, delegation: Delegation) -> None:
@@ -172,7 +172,7 @@ class CachedKeyTable:
             del self.delegations[delegation.client]
             delegation.is_ending = True
             if delegation.recalls:
-                delegation.client.judge_recall(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
+                delegation.client.record_recall_latency(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
             if delegation.keys or delegation.recalls:
                 self.unfreed.append(delegation)
                 self._wake()

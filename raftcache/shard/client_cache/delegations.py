@@ -201,7 +201,7 @@ class CachingClient:
         self.count_unsent(-self.usage.unsent_bytes)
         self.is_connected = False
 
-    def judge_recall(self, *, sent_ns: int, now_ns: int) -> None:
+    def record_recall_latency(self, *, sent_ns: int, now_ns: int) -> None:
         """Records how long a recall took to be acknowledged. A client that is slow `SLOW_RECALLS_MAX` times in a row
         may cache nothing for `SLOW_PENALTY_NS`. Recalls that overlap count once.
         """

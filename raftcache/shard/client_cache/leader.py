@@ -162,13 +162,13 @@ class CacheLeader:
         """Registers `delegation` and returns "", or returns why it is refused. The client may serve copies only after
         its first extension has been granted too.
         """
-        reason = "limit" if delegation.client in self.copies.delegations else self._reason_against(delegation, now_ns)
+        reason = "limit" if delegation.client in self.copies.delegations else self._refusal_reason(delegation, now_ns)
         if not reason:
             delegation.expires_ns = now_ns + self._duration_ms * NS_PER_MS
             self.copies.delegations[delegation.client] = delegation.client.delegations[delegation.id] = delegation
         return reason
 
-    def _reason_against(self, delegation: Delegation, now_ns: int) -> str:
+    def _refusal_reason(self, delegation: Delegation, now_ns: int) -> str:
         """Returns why the client of `delegation` may cache no key of the shard at the moment, or "" if it may."""
         registry, share = self._context.registry, self._machine.namespaces.shares.get(delegation.namespace)
         if not registry.metadata.settings.client_cache:
@@ -192,7 +192,7 @@ class CacheLeader:
         """Queues a request to extend `delegation`, or ends it if its client may no longer cache. `extend_at` is the
         client's clock reading, which the grant repeats. Extensions usually wait for the next tick, except the first.
         """
-        if reason := self._reason_against(delegation, now_ns):
+        if reason := self._refusal_reason(delegation, now_ns):
             self.copies.end(delegation, reason, now_ns)
             return
         self._extensions[delegation] = _Extension(delegation, extend_at, now_ns, delegation.recalls_sent)
@@ -279,7 +279,7 @@ class CacheLeader:
             delegation = fetch.delegation
             delegation.client.count(fetches=-1)
             if delegation.keys.get(fetch.key) == fetch.number and not delegation.is_ending:
-                reason = self._reason_against(delegation, now_ns) or self._send_copy(fetch, now_ns)
+                reason = self._refusal_reason(delegation, now_ns) or self._send_copy(fetch, now_ns)
                 if reason:
                     self.copies.drop(delegation, fetch.key)
                     delegation.client.refuse(delegation.id, fetch.key, reason)

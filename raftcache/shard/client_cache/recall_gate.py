@@ -129,7 +129,7 @@ class RecallGate:
 
     # --- Setting writes aside -----------------------------------------------------------------------------------------
 
-    def sets_aside(self, request: Request) -> bool:
+    def try_defer(self, request: Request) -> bool:
         """Returns False if the write may enter the log now. Otherwise it recalls the copies, keeps the write until
         `take_ready` returns or refuses it, and returns True.
         """

@@ -34,7 +34,7 @@ TO_PREFERRED_EVERY_TICKS = 5
 """Ticks between two transfers to a preferred replica. At two a second per node, 64 leaderships return within a minute
 of a restart, without a thundering herd.
 """
-TENURE_NS = 15_000 * NS_PER_MS
+LEAD_NS_MIN = 15_000 * NS_PER_MS
 """How long a leader keeps its leadership before it transfers it to the preferred replica. It is longer than a clean
 shutdown takes, or the leadership would return to a node that is shutting down.
 """
@@ -91,7 +91,7 @@ class LeaderTransfers:
         self._outpaced_ticks = 0
         self._checking_preferred = False
         """Whether an RPC is in flight that asks a preferred node if it accepts a leadership."""
-        self._unwilling: dict[NodeId, int] = {}
+        self._declined_until: dict[NodeId, int] = {}
         """The preferred nodes that declined a leadership, each with the tick at which it may be asked again."""
         self._terms_while_draining: dict[ReplicaId, set[Term]] = {}
         """For each replica, the terms in which it was the leader while this node was shutting down."""
@@ -235,7 +235,7 @@ class LeaderTransfers:
         if self._checking_preferred or self.draining:
             return
         registry = self._registry
-        self._unwilling = {node: until for node, until in self._unwilling.items() if until > self._timers.now}
+        self._declined_until = {node: until for node, until in self._declined_until.items() if until > self._timers.now}
         in_turn = registry.round_robin(
             self._timers.now // TO_PREFERRED_EVERY_TICKS, VISIT_QUIESCED_EVERY_TICKS // TO_PREFERRED_EVERY_TICKS
         )
@@ -244,7 +244,7 @@ class LeaderTransfers:
             if shard is None or not self._may_transfer_to_preferred(replica, shard):
                 continue
             node, preferred = shard.replicas[0].node, shard.replicas[0].replica
-            if node in self._unwilling:
+            if node in self._declined_until:
                 continue
             self._checking_preferred = True
             self._env.rpc.call(
@@ -263,7 +263,7 @@ class LeaderTransfers:
         # After a failed attempt, wait as long again: writes stall during each one.
         since_ns = max(replica.election.role_since_ns, replica.transfer.to_preferred_at_ns)
         return (
-            self._env.clock.monotonic_ns() - since_ns >= TENURE_NS
+            self._env.clock.monotonic_ns() - since_ns >= LEAD_NS_MIN
             and replica.raft.is_transfer_candidate(preferred)
             and replica.raft.progress[preferred].match >= replica.raft.commit
             and replica.raft.lead_transferee == NO_REPLICA
@@ -281,7 +281,7 @@ class LeaderTransfers:
         if not there.accepts_leadership or not may_return_to_preferred(
             here=self._latency.report(), preferred=there.latency
         ):
-            self._unwilling[node] = self._timers.now + UNWILLING_TICKS
+            self._declined_until[node] = self._timers.now + UNWILLING_TICKS
             return
         shard, replica = registry.metadata.shards.get(shard_id), registry.local(shard_id)
         # Anything may have changed while the RPC was in flight.

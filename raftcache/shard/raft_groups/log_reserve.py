@@ -36,12 +36,12 @@ def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
     """Splits `ready` into the part that a full log can persist now (term, vote and their messages; None if there is
     none) and the rest. The first part has number 0, so the Raft core goes on waiting for the rest.
     """
-    speaks = [message for message in ready.messages_after_persist if _depends_on_log(message)]
-    if ready.hard_state is None and len(speaks) == len(ready.messages_after_persist):
+    log_messages = [message for message in ready.messages_after_persist if _depends_on_log(message)]
+    if ready.hard_state is None and len(log_messages) == len(ready.messages_after_persist):
         return None, ready
     others = [message for message in ready.messages_after_persist if not _depends_on_log(message)]
     now = Ready(number=0, hard_state=ready.hard_state, messages_after_persist=others)
-    return now, replace(ready, hard_state=None, messages_after_persist=speaks)
+    return now, replace(ready, hard_state=None, messages_after_persist=log_messages)
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
@@ -49,12 +49,12 @@ def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
     acknowledgement includes the older ones, so this keeps the backlog from growing.
     """
     kept: list[ReplicaReady] = []
-    spoken: set[ReplicaId] = set()
+    has_newer_ack: set[ReplicaId] = set()
     for replica, ready in reversed(held):
-        if ready.must_sync or replica.replica_id not in spoken:
+        if ready.must_sync or replica.replica_id not in has_newer_ack:
             kept.append((replica, ready))
         if not ready.must_sync:
-            spoken.add(replica.replica_id)
+            has_newer_ack.add(replica.replica_id)
     return kept[::-1]
 
 

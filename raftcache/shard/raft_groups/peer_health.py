@@ -105,9 +105,11 @@ class PeerHealthMonitor:
         )
         replica.space.refuses_deletes = False
         if full or self._space_guard.write_refusal:
-            cramped = self._needed_for_quorum(replica, [node for node in full if not self.peers[node].accepts_deletes])
+            refusing_deletes = self._needed_for_quorum(
+                replica, [node for node in full if not self.peers[node].accepts_deletes]
+            )
             replica.space.refuses_deletes = self._probe_stall(replica, probe or StallProbe(), anyway=begins) or bool(
-                cramped
+                refusing_deletes
             )
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
@@ -115,15 +117,15 @@ class PeerHealthMonitor:
         `anyway` is set. Returns whether an earlier such entry has failed to get them applied.
         """
         raft = replica.raft
-        stands, tried = raft.applied == probe.applied, probe.blank_index > raft.applied
-        if anyway or (stands and not tried):
+        is_stalled, tried = raft.applied == probe.applied, probe.blank_index > raft.applied
+        if anyway or (is_stalled and not tried):
             # An empty entry may use a full log's reserve, and takes all entries before it along.
             raft.propose_blank()
             probe.blank_index = raft.last_index
             self._ready_queue.add(replica)
         probe.applied = raft.applied if raft.applied < raft.last_index else -1
         self._probes[replica.replica_id] = probe
-        return stands and tried
+        return is_stalled and tried
 
     def _needed_for_quorum(self, replica: Replica, unable: list[NodeId]) -> list[NodeId]:
         """Returns the nodes among `unable` that have voters of the replica's group, if the group has no reachable

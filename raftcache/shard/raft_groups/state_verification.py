@@ -33,7 +33,7 @@ class VerificationQueue:
         self._waiting: deque[Replica] = deque()
         self._failed: list[Replica] = []
         """The replicas whose verification could not run. They are queued again after `RETRY_TICKS`."""
-        self._free_slots = max(1, min(VERIFICATIONS_MAX, env.cores - 1))
+        self._free_workers = max(1, min(VERIFICATIONS_MAX, env.cores - 1))
         """How many more verifications may run at the same time."""
 
     def add(self, replica: Replica) -> None:
@@ -56,15 +56,15 @@ class VerificationQueue:
 
     def _start_next(self) -> None:
         """Starts the verifications that have waited longest, up to the limit on concurrent ones."""
-        while self._free_slots and self._waiting:
+        while self._free_workers and self._waiting:
             replica = self._waiting.popleft()
             if self._is_waiting(replica):
-                self._free_slots -= 1
+                self._free_workers -= 1
                 replica.state.begin_verification(partial(self._on_ended, replica, self._env.clock.monotonic_ns()))
 
     def _on_ended(self, replica: Replica, began_ns: int, error: RaftCacheError | None) -> None:
         """Reports how the verification of a replica's checkpoint, which began at `began_ns`, has ended."""
-        self._free_slots += 1
+        self._free_workers += 1
         if self._is_waiting(replica):
             if error is None:
                 seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)

@@ -6,7 +6,7 @@ The copy may be old, so a decision that rests on it alone must be harmless in th
 
 from collections.abc import Callable
 
-from raftcache.catalog import patch as directory_patch
+from raftcache.catalog import patch as metadata_patch
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata
 from raftcache.errors import RaftCacheError
 from raftcache.shard.env import Env
@@ -68,10 +68,10 @@ class MetadataCache:
         return ClusterMetadata.decode(data, epoch)
 
     def patch_between(self, old: ClusterMetadata, new: ClusterMetadata) -> bytes:
-        return directory_patch.patch_between(old, new)
+        return metadata_patch.patch_between(old, new)
 
     def patched(self, old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
-        return directory_patch.apply_patch(old, patch, epoch)
+        return metadata_patch.apply_patch(old, patch, epoch)
 
     def maybe_confirm(self, document: ReplicatedDocument[ClusterMetadata]) -> None:
         """Begins a linearizable read of the catalog if the cached metadata is `in_doubt`. It is called at every tick."""

@@ -44,7 +44,7 @@ class WriteGate:
 class KeyGate(Protocol):
     """Keeps single writes out of a leader's log because of the keys that they change, while other writes pass them."""
 
-    def sets_aside(self, request: Request) -> bool:
+    def try_defer(self, request: Request) -> bool:
         """Returns False if the write may enter the log now. Otherwise the gate takes the write over, and later refuses
         it or passes it to `PendingWrites.resume`.
         """

@@ -247,7 +247,7 @@ class PendingWrites:
             if request.namespaces_epoch != epoch and max(request.namespaces_epoch, epoch) != ANY_EPOCH:
                 self._queue.appendleft(request)
                 break
-            if request.replied or (key_gate is not None and key_gate.sets_aside(request)):
+            if request.replied or (key_gate is not None and key_gate.try_defer(request)):
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True

@@ -5,8 +5,8 @@ log to replay at a restart, lets the log on disk shrink, and lets the database r
 retained.
 
 Rules of this file:
-- a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one retains an eighth of the state's size.
-  On a nearly full disk it is due sooner, while there is still space to flush the state. On a full disk it is due
+- a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one retains an eighth of the state's
+  size. On a nearly full disk it is due sooner, while there is still space to flush the state. On a full disk it is due
   every few seconds, because the pages of deleted keys are reused only after one;
 - a node takes one checkpoint at a time, and never pauses between them: the retained pages would grow meanwhile;
 - a database is also synced between checkpoints, every few megabytes, because one large sync would stall the log;

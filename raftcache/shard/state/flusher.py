@@ -54,9 +54,9 @@ size.
 """
 FREE_SPACE_DIVISOR = 8
 """A memtable is written once it holds one part in this many of the free space that its state has left."""
-DEBT_BYTES = 64 << 10
-"""When more than this many bytes are owed to keep up with applies, slices are larger (`DEBT_RECORDS`)."""
-DEBT_RECORDS = 192
+BACKLOG_BYTES = 64 << 10
+"""When more than this many bytes are owed to keep up with applies, slices are larger (`BACKLOG_RECORDS`)."""
+BACKLOG_RECORDS = 192
 """The records per slice while the flusher is behind. Several slices block the event loop anyway, so they share a
 commit. Their pages take less than a megabyte.
 """
@@ -92,7 +92,7 @@ class Flusher:
         self._timers = env.timers
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
-        self._owed_bytes = 0
+        self._backlog_bytes = 0
         """The bytes that the next slices must write to keep up: twice what applies have added meanwhile."""
         self._storing: dict[ReplicaId, Replica] = {}
         """The replicas with frozen memtables, in the order in which they are written."""
@@ -147,7 +147,7 @@ class Flusher:
         grown = unstored_bytes - before_bytes
         self._unstored_bytes += grown
         if self._storing:
-            self._owed_bytes += max(0, 2 * grown)
+            self._backlog_bytes += max(0, 2 * grown)
         elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             self._store(self._with_largest_memtable())
         if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or _has_emptied_range(machine):
@@ -196,7 +196,7 @@ class Flusher:
         """Schedules the next slice, unless one is scheduled already, nothing is queued, or the disk is nearly full."""
         if not self._storing or is_disk_starved(self._env):
             # Forget the backlog: writing it later, all at once, would block the event loop.
-            self._owed_bytes = 0
+            self._backlog_bytes = 0
         elif not self._scheduled:
             self._scheduled = True
             self._env.scheduler.call_soon(self._store_slice)
@@ -215,14 +215,14 @@ class Flusher:
                 while machine.write_back.storing:
                     started_ns = self._env.clock.monotonic_ns()
                     stored_bytes = machine.write_back.store_some(
-                        DEBT_RECORDS if self._owed_bytes > DEBT_BYTES else STORE_RECORDS
+                        BACKLOG_RECORDS if self._backlog_bytes > BACKLOG_BYTES else STORE_RECORDS
                     )
                     replica.state.flush()
                     self._env.observer.flushed(self._env.clock.monotonic_ns() - started_ns)
                     self._unstored_bytes -= stored_bytes
-                    self._owed_bytes -= stored_bytes
-                    if self._owed_bytes <= 0:
-                        self._owed_bytes = 0
+                    self._backlog_bytes -= stored_bytes
+                    if self._backlog_bytes <= 0:
+                        self._backlog_bytes = 0
                         break
                 if not machine.write_back.storing:
                     self._check_space(replica)
@@ -248,7 +248,7 @@ class Flusher:
         self._storing[replica.replica_id] = self._storing.pop(replica.replica_id)
         if not any(each.machine is not None and each.machine.write_back.storing for each in self._storing.values()):
             # Nothing is being written, so nothing is behind. The debt of a long entry would be paid in one turn.
-            self._owed_bytes = 0
+            self._backlog_bytes = 0
         if _has_emptied_range(machine):
             machine.write_back.begin_storing()
         elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:

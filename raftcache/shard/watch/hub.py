@@ -50,7 +50,7 @@ outrun watchers.
 """
 AT_ONCE_MAX: Final = 64
 """The number of watchers that `for_each` handles before it returns."""
-CURSORS_OVERDRAFT: Final = 2
+CURSORS_AFTER_SPLIT_FACTOR: Final = 2
 """The multiple of the node's limit on cursors up to which splits may add cursors to running watchers."""
 PAUSE_NS_MAX: Final = 10_000 * NS_PER_MS
 """A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
@@ -287,7 +287,7 @@ class WatchHub:
                 spans = self._by_owner(cursor.served_spans())
                 if not spans:
                     self.end(watcher, _no_owner_error())
-                elif self._cursors + len(spans) - 1 > CURSORS_OVERDRAFT * self._cursors_max:
+                elif self._cursors + len(spans) - 1 > CURSORS_AFTER_SPLIT_FACTOR * self._cursors_max:
                     self.end(watcher, Overloaded("splits have left this node with too many watchers: use another node"))
                 else:
                     self._replace(cursor, spans)

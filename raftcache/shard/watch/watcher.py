@@ -231,7 +231,9 @@ class CursorGroup:
         ]
 
     def changes_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
-        """Returns, for each watched prefix with changes after the group's revision, its filter groups and those changes."""
+        """Returns, for each watched prefix with changes after the group's revision, its filter groups and those
+        changes.
+        """
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
             if change.revision > self.revision:

@@ -320,7 +320,9 @@ class CountedTree:
         return key, value
 
     def _own_path(self, position: _ItemPosition, added: int) -> tuple[list[Branch], Leaf]:
-        """Makes the nodes from the top down to `position` owned, adds `added` to their item counts, and returns them."""
+        """Makes the nodes from the top down to `position` owned, adds `added` to their item counts, and
+        returns them.
+        """
         node = self._top = self._owned(self._top)
         branches: list[Branch] = []
         for at in position.path:
@@ -354,7 +356,7 @@ class CountedTree:
             node.remove(lo, hi)
             return
         assert isinstance(node, Branch), type(node)
-        begin, seam = 0, 0
+        begin, boundary_child = 0, 0
         emptied: list[int] = []
         for at, count in enumerate(node.counts):
             first, end = max(0, lo - begin), min(count, hi - begin)
@@ -365,11 +367,11 @@ class CountedTree:
                 self._remove_below(self._owned_child(node, at), first, end)
                 node.counts[at] -= end - first
             if begin < lo:
-                seam = at
+                boundary_child = at
             begin += count
         if emptied:
             node.remove(emptied[0], emptied[-1] + 1)
-        for at in (seam + 1, seam):
+        for at in (boundary_child + 1, boundary_child):
             if at < len(node.children) and (child := node.children[at]) is not None and child.owner is node.owner:
                 self._maybe_merge(node, at)
 

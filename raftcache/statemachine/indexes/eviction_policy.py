@@ -84,7 +84,7 @@ class EvictionPolicy:
 
     # --- Backfill -----------------------------------------------------------------------------------------------------
 
-    def add_found(self, key: bytes, age: int) -> None:
+    def add_by_age(self, key: bytes, age: int) -> None:
         """Backfills a key that was last written `age` revisions before this policy was created."""
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 

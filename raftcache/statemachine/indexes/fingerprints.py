@@ -49,7 +49,7 @@ class Fingerprints:
     def __init__(self, records: Records) -> None:
         self._records = records
         self._starts: list[bytes] = []
-        self._prints: list[str] = []
+        self._fingerprints: list[str] = []
         self._end = TABLE_DATA
         """The record key below which all keys are fingerprinted.
 
@@ -65,7 +65,7 @@ class Fingerprints:
 
     def __len__(self) -> int:
         """Returns the number of fingerprints, in time linear in the number of blocks."""
-        return sum(map(len, self._prints))
+        return sum(map(len, self._fingerprints))
 
     @property
     def complete(self) -> bool:
@@ -79,13 +79,13 @@ class Fingerprints:
         begin, self._end = self._end, keys[-1] + b"\0" if len(keys) == keys_max else KEYS_END
         starts, prints = _blocks(begin, keys)
         self._starts += starts
-        self._prints += prints
+        self._fingerprints += prints
 
     def check_absent(self, key: bytes) -> None:
         """Confirms that `key`, which a lookup did not find, is absent. Raises: `Corruption` if the store hides it."""
         if key < self._end:
             at = bisect_right(self._starts, key) - 1
-            if chr(_digest(key) & 0xFFFF) in self._prints[at] and key in self._read_block(at):
+            if chr(_digest(key) & 0xFFFF) in self._fingerprints[at] and key in self._read_block(at):
                 raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
 
     def check_range(self, lo: bytes, hi: bytes, found: list[bytes]) -> None:
@@ -105,7 +105,7 @@ class Fingerprints:
             if _between(keys, lo, hi) != _between(found, max(lo, self._starts[at]), min(hi, self._end_of(at))):
                 raise _hidden_keys_error("a scan passes over some")
         if inner[0] < inner[1]:
-            _compare(_between(found, *inner), "".join(self._prints[first + 1 : last]))
+            _compare(_between(found, *inner), "".join(self._fingerprints[first + 1 : last]))
 
     def checked_keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`. Raises: `Corruption` if the store hides or misorders some."""
@@ -119,15 +119,15 @@ class Fingerprints:
         if key >= self._end:
             return
         at = bisect_right(self._starts, key) - 1
-        prints, fingerprint = self._prints[at], chr(_digest(key) & 0xFFFF)
+        prints, fingerprint = self._fingerprints[at], chr(_digest(key) & 0xFFFF)
         if fingerprint in prints or len(prints) >= BLOCK_KEYS_MAX:
             keys = self._read_block(at)
             if key in keys:
                 raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
             if len(keys) >= BLOCK_KEYS_MAX:
-                self._starts[at : at + 1], self._prints[at : at + 1] = _blocks(self._starts[at], keys)
+                self._starts[at : at + 1], self._fingerprints[at : at + 1] = _blocks(self._starts[at], keys)
                 at = bisect_right(self._starts, key) - 1
-        self._prints[at] += fingerprint
+        self._fingerprints[at] += fingerprint
 
     def remove(self, key: bytes) -> None:
         """Removes the fingerprint of a key that is being deleted, and merges blocks that have become small."""
@@ -136,11 +136,14 @@ class Fingerprints:
             return
         at = bisect_right(self._starts, key) - 1
         self._count_removed(self._starts[at], 1)
-        prints = self._prints[at] = self._prints[at].replace(chr(_digest(key) & 0xFFFF), "", 1)
+        prints = self._fingerprints[at] = self._fingerprints[at].replace(chr(_digest(key) & 0xFFFF), "", 1)
         if len(prints) < BLOCK_KEYS // 2:
             for left in (at, at - 1):
-                if 0 <= left < len(self._prints) - 1 and len(self._prints[left] + self._prints[left + 1]) < BLOCK_KEYS:
-                    self._prints[left] += self._prints.pop(left + 1)
+                if (
+                    0 <= left < len(self._fingerprints) - 1
+                    and len(self._fingerprints[left] + self._fingerprints[left + 1]) < BLOCK_KEYS
+                ):
+                    self._fingerprints[left] += self._fingerprints.pop(left + 1)
                     self._count_removed(self._starts[left], self._removed.pop(self._starts.pop(left + 1), 0))
                     return
 
@@ -164,7 +167,8 @@ class Fingerprints:
         stride = (last - first) // PICK_BLOCKS_MAX + 1
         blocks = list(range(first + draw % stride, last + 1, stride))
         counts = [
-            len(self._prints[at]) if first < at < last else len(_between(self._read_block(at), lo, hi)) for at in blocks
+            len(self._fingerprints[at]) if first < at < last else len(_between(self._read_block(at), lo, hi))
+            for at in blocks
         ]
         rank = draw // stride % max(1, sum(counts))
         for at, count in zip(blocks, counts, strict=True):
@@ -175,7 +179,7 @@ class Fingerprints:
 
     def _read_block(self, at: int) -> list[bytes]:
         """Returns the stored keys of block `at`. Raises: `Corruption` if they do not match its fingerprints."""
-        prints = self._prints[at]
+        prints = self._fingerprints[at]
         # Read at most one key too many, because a damaged tree may contain a cycle.
         keys = self._records.keys(self._starts[at], self._end_of(at), len(prints) + 1)
         _compare(keys, prints)
@@ -186,7 +190,7 @@ class Fingerprints:
         return self._starts[at + 1] if at + 1 < len(self._starts) else self._end
 
 
-def _prints(keys: list[bytes]) -> str:
+def _fingerprints(keys: list[bytes]) -> str:
     """Returns the fingerprints of `keys`, one character for each."""
     return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
@@ -194,7 +198,7 @@ def _prints(keys: list[bytes]) -> str:
 def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
     """Cuts the sorted `keys` into one or more blocks, and returns their lower bounds and their fingerprints."""
     starts = [start, *keys[BLOCK_KEYS::BLOCK_KEYS]]
-    return starts, [_prints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
+    return starts, [_fingerprints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
 
 
 def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:

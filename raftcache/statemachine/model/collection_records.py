@@ -75,7 +75,7 @@ def root_head_of(record: bytes | None) -> bytes:
     return record[at : at + ROOT_HEAD.size]
 
 
-def pages_ever_of(root: bytes) -> int:
+def last_page_number_of(root: bytes) -> int:
     """Returns the highest page number that a collection has ever used, or 0. The head of `root` is enough."""
     number: int = ROOT_HEAD.unpack_from(root)[3]
     return number
@@ -89,7 +89,7 @@ def check_root(root: bytes) -> None:
 
 def garbage_of_root(slot: int, root: bytes) -> tuple[bytes, bytes]:
     """Returns the key and the value of a garbage record that lists all pages of the collection with this root."""
-    return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, pages_ever_of(root) + 1)])
+    return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, last_page_number_of(root) + 1)])
 
 
 def encode_ranges(ranges: list[PageRange]) -> bytes:

@@ -27,7 +27,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
-ASKED_KEY_BYTES_MAX = 1 << 20
+LOOKUP_KEY_BYTES_MAX = 1 << 20
 """The longest key that a read or a delete may name. Even a key that cannot exist has to be hashed to find its shard,
 which takes 4 ms at this length.
 """
@@ -107,16 +107,16 @@ def check_key(key: bytes, limits: LimitsSection) -> None:
         )
 
 
-def check_asked_key(key: bytes) -> None:
+def check_lookup_key(key: bytes) -> None:
     """Checks the length of a key that is only read, deleted or given a TTL. Unlike a key that is created, it may be
     empty or too long to be stored: the operation then finds it absent.
 
-    Raises: `KeyTooLong` beyond `ASKED_KEY_BYTES_MAX`.
+    Raises: `KeyTooLong` beyond `LOOKUP_KEY_BYTES_MAX`.
     """
-    if len(key) > ASKED_KEY_BYTES_MAX:
+    if len(key) > LOOKUP_KEY_BYTES_MAX:
         raise KeyTooLong(
-            f"the key {describe_key(key)} cannot exist, and a request may name none of over {ASKED_KEY_BYTES_MAX} bytes",
-            metadata={"limit": str(ASKED_KEY_BYTES_MAX), "actual": str(len(key))},
+            f"the key {describe_key(key)} cannot exist, and a request may name none of over {LOOKUP_KEY_BYTES_MAX} bytes",
+            metadata={"limit": str(LOOKUP_KEY_BYTES_MAX), "actual": str(len(key))},
         )
 
 

@@ -64,7 +64,7 @@ def _fold(key: bytes) -> bytes:
     crc_so_far = crc_hqx(head, 0).to_bytes(2, "big")
     for crc in range(slot_of(key), 1 << 16, SLOT_COUNT):
         wanted = bytes_with_crc(crc)
-        steering = bytes([wanted[0] ^ crc_so_far[0], wanted[1] ^ crc_so_far[1]])
-        if b"}" not in steering:
-            return head + steering
+        slot_suffix = bytes([wanted[0] ^ crc_so_far[0], wanted[1] ^ crc_so_far[1]])
+        if b"}" not in slot_suffix:
+            return head + slot_suffix
     raise AssertionError(f"no two bytes put {head!r} into slot {slot_of(key)}")

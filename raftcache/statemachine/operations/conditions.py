@@ -9,8 +9,8 @@ from typing import Any, Final, assert_never
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.statemachine.model.limits import (
-    check_asked_key,
     check_integer,
+    check_lookup_key,
     check_value,
     describe_key,
     limit_metadata,
@@ -74,7 +74,7 @@ class Condition:
 
     def check(self, limits: LimitsSection) -> None:
         """Raises `InvalidRequest` if the condition is malformed or exceeds the limits."""
-        check_asked_key(self.key)
+        check_lookup_key(self.key)
         check_value(self.value, limits)
         check_integer("number of a condition", self.number, lo=0)
         if self.kind is ConditionKind.GUARD and not (self.number and self.value):

@@ -16,7 +16,7 @@ from raftcache.feature_level import BASE
 from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
-from raftcache.statemachine.model.limits import check_asked_key, check_key, check_namespace
+from raftcache.statemachine.model.limits import check_key, check_lookup_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
@@ -150,7 +150,7 @@ class KeyOperation(Operation):
         if self.grows():
             check_key(self.key, limits)
         else:
-            check_asked_key(self.key)
+            check_lookup_key(self.key)
         if self.namespace == DEFAULT_NAMESPACE:
             return slot_of(self.key)
         check_namespace(self.namespace, internal=internal)

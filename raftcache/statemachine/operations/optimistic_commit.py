@@ -22,7 +22,7 @@ from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import check_asked_key, check_namespace, limit_metadata
+from raftcache.statemachine.model.limits import check_lookup_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import CheckUnchangedResult, CommitResult, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
@@ -96,7 +96,7 @@ class OptimisticCommit(Operation):
         check_namespace(self.namespace, internal=False)
         slots = [change.check(limits) for change in self.changes]
         for key, _ in self.seen:
-            check_asked_key(key)
+            check_lookup_key(key)
             slots.append(slot_in(self.namespace, key))
         if not 0 <= self.slot < SLOT_COUNT or slots.count(self.slot) != len(slots):
             raise InvalidRequest(f"the keys of a commit must lie in its slot, {self.slot}")

@@ -35,8 +35,8 @@ from raftcache.statemachine.model.collection_records import (
     encode_ranges,
     garbage_of_root,
     id_of_root,
+    last_page_number_of,
     page_record_key,
-    pages_ever_of,
     root_head_of,
 )
 from raftcache.statemachine.model.footprint import collection_footprint, footprint, record_footprint
@@ -105,7 +105,7 @@ It and the next functions are bound once, because this file takes most of a node
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
-_unpack_past: Final = Struct(">2x8s8xQ").unpack_from
+_unpack_old_head: Final = Struct(">2x8s8xQ").unpack_from
 """Reads what an overwrite needs of a record's head: the create revision, as raw bytes, and the version."""
 
 
@@ -221,12 +221,12 @@ class KeyTable:
     def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
         """Like `get`, but returns an expired entry too."""
         if len(key) <= PLAIN_KEY_BYTES_MAX:
-            return self.stored_under(key, namespace)
+            return self.get_by_stored_key(key, namespace)
         self.work_bytes += LONG_KEY_WORK * len(key)
-        entry = self.stored_under(stored_key(key), namespace) if len(key) <= KEY_BYTES_CEILING else None
+        entry = self.get_by_stored_key(stored_key(key), namespace) if len(key) <= KEY_BYTES_CEILING else None
         return entry if entry is not None and entry.key == key else None
 
-    def stored_under(self, key: bytes, namespace: int) -> KeyEntry | None:
+    def get_by_stored_key(self, key: bytes, namespace: int) -> KeyEntry | None:
         """Like `stored`, but takes a stored key."""
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
@@ -258,7 +258,7 @@ class KeyTable:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        entry = self.stored_under(key, namespace)
+        entry = self.get_by_stored_key(key, namespace)
         return entry is not None and self.if_alive(entry) is None
 
     def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
@@ -441,7 +441,7 @@ class KeyTable:
                 if old is None:
                     head = _pack_head(RECORD_VERSION, own_flags, revision, revision, 1)
                 else:
-                    created, writes = _unpack_past(old)
+                    created, writes = _unpack_old_head(old)
                     head = _pack_next_head(RECORD_VERSION, own_flags, created, revision, writes + 1)
                 body = head + after_head + value if flags else head + value
                 if len(body) < LARGE_RECORD_BYTES:
@@ -689,7 +689,7 @@ class KeyTable:
 
     def release_pages(self, slot: int, root: bytes) -> None:
         """Marks all pages of the collection in `slot` with this encoded root as garbage."""
-        if pages_ever_of(root):
+        if last_page_number_of(root):
             key, ranges = garbage_of_root(slot, root)
             self.put_record(key, GARBAGE, ranges)
 

@@ -158,7 +158,7 @@ def locked_for_ms(table: KeyTable, namespace: int) -> int:
 def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token: int) -> tuple[bytes, bytes]:
     """Checks a fencing token against the highest one that `slot` has seen for the lock `name` in `namespace`.
 
-    Returns the key and the new value of the fence's record, for `raise_fence`.
+    Returns the key and the new value of the fence's record, for `store_fence`.
 
     Raises: `Fenced` if `token` is lower.
     """
@@ -177,6 +177,6 @@ def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token:
     return key, token.to_bytes(FENCE_TOKEN_BYTES, "big") + number
 
 
-def raise_fence(table: KeyTable, key: bytes, value: bytes) -> None:
+def store_fence(table: KeyTable, key: bytes, value: bytes) -> None:
     """Stores the record that `check_fence` has returned, so that the slot refuses lower tokens from now on."""
     table.put_record(key, FENCES, value, Lifetime(table.clock_ms + FENCE_TTL_MS))

@@ -215,7 +215,7 @@ class WriteSet:
                 kind = ChangeKind.TOUCHED if self.touches else ChangeKind.TTL_CHANGED
                 self._keys.set_lifetime(key, self._namespace, lifetime, kind)
         if self._fence is not None:
-            leases.raise_fence(self._keys, *self._fence)
+            leases.store_fence(self._keys, *self._fence)
 
     def _check_leases(self) -> None:
         """Checks that each lease that gains keys can hold them. Raises: `InvalidRequest`."""

@@ -6,8 +6,8 @@ Rules of this file:
   put.
 - `flush` commits the transaction **without a sync**. After a power cut, only a commit that was synced and has been
   retained ever since is intact. `storage/state/store.py` keeps one such commit as the checkpoint.
-- **Closing the environment releases its retained commits.** So it is suspended (`open_envs.py`), or reopened with a larger map, only
-  while no commit but the last one is retained. Reopening retains that commit again before any write.
+- **Closing the environment releases its retained commits.** So it is suspended (`open_envs.py`), or reopened with a
+  larger map, only while no commit but the last one is retained. Reopening retains that commit again before any write.
 - WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file.
 - No `lmdb.Error` leaves this file. Any error may have rolled acknowledged writes back to the last flush, so each
   becomes `StateLost`.
@@ -214,7 +214,7 @@ class LmdbRecords:
         self._environment.close()
 
     def _is_being_read(self) -> bool:
-        """Returns whether anybody besides the owner of the checkpoint retains a commit, for example to copy that commit."""
+        """Returns whether anybody besides the owner of the checkpoint retains a commit, for example to copy it."""
         return sum([retained.holders for retained in self._retained_commits]) > 1
 
     def _last_commit(self) -> int:

@@ -141,8 +141,8 @@ class StateCopies:
         *,
         rate_max: int = 0,
     ) -> None:
-        """Passes a copy of the commit `retained` to `write` at the configured rate, in a background task. Unless it is 0,
-        `rate_max` lowers that rate to so many bytes per second.
+        """Passes a copy of the commit `retained` to `write` at the configured rate, in a background task. Unless it is
+        0, `rate_max` lowers that rate to so many bytes per second.
 
         Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of
         `RetainedCommit.stream_to`.

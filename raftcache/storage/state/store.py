@@ -141,7 +141,7 @@ class StateStore:
         """
         assert self._records is None, f"{self.directory} is open already"
         self.needs_verification = False
-        with self._losing_state():
+        with self._as_state_lost():
             manifest = self._load_manifest()
             if manifest is None:
                 return None
@@ -215,7 +215,7 @@ class StateStore:
         Raises: `StateLost` if the disk or the engine fails; `SyncFailed`, which is fatal.
         """
         assert self._records is None, f"{self.directory} has a state already"
-        with self._losing_state():
+        with self._as_state_lost():
             generation = self._next_generation()
             directory = f"{self.directory}/{GENERATION_PREFIX}{generation}"
             make_directory(self._disk, directory)
@@ -246,7 +246,7 @@ class StateStore:
         """
         self.close()
         if (manifest := self._manifest) is not None and not manifest.refused:
-            with self._losing_state():
+            with self._as_state_lost():
                 try:
                     self._publish_now(
                         self._writer.next_manifest(manifest.generation, manifest.checkpoint, refused=reason)
@@ -347,7 +347,7 @@ class StateStore:
         Raises: `StateLost`, with the database closed; `Corruption`; `SyncFailed`, which is fatal.
         """
         assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
-        with self._losing_state():
+        with self._as_state_lost():
             self._checkpoint_now(self._require_manifest().generation)
         if self._live.needs_to_grow():
             self._live.grow()
@@ -404,8 +404,8 @@ class StateStore:
         """Checks every page and record of the checkpoint in the background, and passes the outcome to `on_done`.
 
         `Corruption` means that the checkpoint is damaged; any other error says nothing about it. If the database is
-        closed, the next `open` acts on the outcome. If it is open, the check retains nothing more, and so has no result if
-        a newer checkpoint is taken meanwhile.
+        closed, the next `open` acts on the outcome. If it is open, the check retains nothing more, and so has no result
+        if a newer checkpoint is taken meanwhile.
         """
         manifest, retained = self._require_manifest(), self._retained
 
@@ -489,7 +489,7 @@ class StateStore:
         Raises: `StateLost`; `SyncFailed`, which is fatal.
         """
         self.replace_by(self.state_copies.take_received(meta))
-        with self._losing_state():
+        with self._as_state_lost():
             return self._open_database(self._require_manifest())
 
     def replace_by(self, snapshot: SnapshotFile) -> None:
@@ -499,7 +499,7 @@ class StateStore:
         """
         self.close()
         self._verified, self.needs_verification = False, False
-        with self._losing_state():
+        with self._as_state_lost():
             try:
                 manifest = self._writer.next_manifest(self._next_generation(), snapshot.checkpoint)
                 self._disk.rename(snapshot.directory, manifest.database_directory(self.directory))
@@ -534,7 +534,7 @@ class StateStore:
                 self._tasks.remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
 
     @contextmanager
-    def _losing_state(self) -> Iterator[None]:
+    def _as_state_lost(self) -> Iterator[None]:
         """Turns an `OSError` inside the `with` block into `StateLost`, and closes the database in that case."""
         try:
             yield

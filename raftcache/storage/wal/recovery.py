@@ -98,7 +98,7 @@ class ScannedSegment:
     """Whether the file has only zeros after its header, so it was preallocated and never used."""
     whole: bool
     """Whether the file still has at least its initial size, and all of it is readable."""
-    strays: list[EntriesRecord]
+    misnamed_entries: list[EntriesRecord]
     """The entries of another segment, if this file is that segment under a wrong name."""
 
     @property
@@ -200,12 +200,14 @@ def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> ScannedSegmen
     valid = is_segment_header_valid(header, path=path, cluster=cluster, node=node, number=number)
     batches = _batches_in(content, segment.seed, path)
     misnamed = {} if valid or batches else _batches_in(content, segment_seed(node, claimed_number(header)), path)
-    strays = [record for _, records in misnamed.values() for record in records if isinstance(record, EntriesRecord)]
+    misnamed_entries = [
+        record for _, records in misnamed.values() for record in records if isinstance(record, EntriesRecord)
+    ]
     blank = not batches and content.endswith(bytes(max(0, len(content) - SEGMENT_HEADER_BYTES)))
     whole = readable and (not valid or segment.size >= size_at_creation(header))
     ends = {batch.end for batch, _ in batches.values()}
     damaged = {offset for offset in ends - batches.keys() if is_damaged_batch(content, offset)}
-    return ScannedSegment(segment, valid, batches, damaged, blank, whole, strays)
+    return ScannedSegment(segment, valid, batches, damaged, blank, whole, misnamed_entries)
 
 
 def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[WalBatchHeader, list[WalRecord]]]:

@@ -177,7 +177,7 @@ class _Salvage:
         recovered.end = max(recovered.end, self._watermark)
         recovered.number_max = max([unpack_position(recovered.end)[0], *self._scanned])
         for number, found in self._scanned.items():
-            for record in found.strays:
+            for record in found.misnamed_entries:
                 self._tree(record.replica).add(record, number)
                 recovered.segments[number] = found.segment
             # After a lost tail the log goes on from the last sound batch, so later starts see no gap there.
@@ -200,7 +200,7 @@ class _Salvage:
         recovered = self._recovered
         for number, found in self._scanned.items():
             for batch, records in found.batches.values():
-                if not self._arrive(found, batch):
+                if not self._advance_to(found, batch):
                     return
                 # `LogEndsRecord` speaks of the moment before its batch.
                 for record in sorted(records, key=lambda each: not isinstance(each, LogEndsRecord)):
@@ -209,7 +209,7 @@ class _Salvage:
                 recovered.end, found.segment.used = position_of(number, batch.end), batch.end
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
-    def _arrive(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
+    def _advance_to(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
         """Advances to the valid `batch`, and records any gap before it. Returns False if it is behind a torn tail."""
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)

@@ -10,7 +10,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_me
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
 from raftcache.raft import Ready
-from raftcache.raft.log import PAGE_ENTRIES_MAX
+from raftcache.raft.log import APPLY_ENTRIES_MAX
 from raftcache.server.http.readiness import readiness_checks
 from tests.framework.nodes.cluster import InProcessCluster
 from tests.framework.nodes.metadata import cluster_info
@@ -93,10 +93,10 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
     """A restarted replica applies a long log in pages and declines to lead meanwhile, and `status` delays the next
     restart.
     """
-    monkeypatch.setattr("raftcache.shard.replica.replica.UNAPPLIED_ENTRIES_MAX", PAGE_ENTRIES_MAX)
+    monkeypatch.setattr("raftcache.shard.replica.replica.UNAPPLIED_ENTRIES_MAX", APPLY_ENTRIES_MAX)
     nodes = InProcessCluster(3)
     leader, late = nodes.make_leader(nodes[1]), nodes[3]
-    for _ in range(3 * PAGE_ENTRIES_MAX):
+    for _ in range(3 * APPLY_ENTRIES_MAX):
         nodes.put(leader, b"k")
         nodes.run()
     late.kill()
@@ -113,5 +113,5 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
 
     monkeypatch.setattr(replica, "on_ready", watched)
     nodes.until(lambda: replica.raft.applied == leader.replica().raft.commit, "the replay")
-    assert (PAGE_ENTRIES_MAX, False, True) == pages[0]
+    assert (APPLY_ENTRIES_MAX, False, True) == pages[0]
     assert (True, False) == pages[-1][1:]

@@ -473,7 +473,9 @@ class CacheModel:
             yield f"`{leader.waiting}` is refused", after.spend("refusals")
 
     def _recall(self, stream: _StreamState) -> _StreamState:
-        """Returns `stream` after its leader has recalled the key or refused its fetch, as `CachedKeyTable.recall` does."""
+        """Returns `stream` after its leader has recalled the key or refused its fetch, as
+        `CachedKeyTable.recall` does.
+        """
         granted, number = stream.granted, stream.granted.recalls_sent + 1
         if granted.has_copy:
             stream = stream.at_leader(has_copy=False, recalls_sent=number, key_recall=number)

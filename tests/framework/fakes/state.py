@@ -10,7 +10,8 @@ An *extent* is a run of pages with the checksum of its content, so the verifier 
 
 Rules of this file:
 - As in LMDB, a commit writes changed leaves to new pages, and a replaced page is reused only when no older commit is
-  retained. Unlike LMDB, the engine reuses it at the very next commit, so a commit that is not retained does harm at once.
+  retained. Unlike LMDB, the engine reuses it at the very next commit, so a commit that is not retained does harm at
+  once.
 - A commit costs time for its changed leaves and one branch, because every in-process test runs this code.
 - Manifests, snapshot files and all syncs are production code, on a disk that loses and tears what was not synced.
 

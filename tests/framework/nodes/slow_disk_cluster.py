@@ -1,12 +1,12 @@
 """An in-process cluster for the tests of slow and full disks."""
 
 from raftcache.ids import ShardId
-from raftcache.shard.raft_groups.leader_transfer import TENURE_NS, UNWILLING_TICKS
+from raftcache.shard.raft_groups.leader_transfer import LEAD_NS_MIN, UNWILLING_TICKS
 from raftcache.shard.raft_groups.log_latency import WORST_WINDOW_NS
 from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, InProcessCluster, InProcessNode
 
 SHARDS = (CATALOG, SHARD, ShardId(2))
-HOME_TICKS = (WORST_WINDOW_NS + TENURE_NS) // SETTINGS.raft.tick_ns + 2 * UNWILLING_TICKS
+HOME_TICKS = (WORST_WINDOW_NS + LEAD_NS_MIN) // SETTINGS.raft.tick_ns + 2 * UNWILLING_TICKS
 
 
 def cluster(**options: object) -> tuple[InProcessCluster, InProcessNode]:

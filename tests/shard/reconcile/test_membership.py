@@ -18,7 +18,7 @@ from raftcache.feature_level import NEWEST
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
-from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, TENURE_NS
+from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, LEAD_NS_MIN
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, ReplicatedDocument
 from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA, DocumentChanges
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, GetResult, Put, WriteResult
@@ -779,7 +779,7 @@ def test_leadership_returns_to_the_preferred_node_after_a_while() -> None:
     preferred_node = preferred(nodes)
     away = others(nodes, preferred_node)[0]
     nodes.make_leader(away)
-    nodes.tick(TENURE_NS // nodes.settings.raft.tick_ns + 20)
+    nodes.tick(LEAD_NS_MIN // nodes.settings.raft.tick_ns + 20)
     assert preferred_node.leads()
 
 
@@ -791,7 +791,7 @@ def test_failed_transfer_to_the_preferred_node_is_retried_only_after_a_while(mon
     nodes.make_leader(away)
     attempts: list[object] = []
     monkeypatch.setattr(away.engine.leader_transfers, "transfer", lambda replica, to, reason: attempts.append(to))
-    nodes.tick(3 * TENURE_NS // nodes.settings.raft.tick_ns)
+    nodes.tick(3 * LEAD_NS_MIN // nodes.settings.raft.tick_ns)
     assert 2 <= len(attempts) <= 3
 
 
@@ -809,13 +809,13 @@ def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None
         preferred_node.disk_free = 0
         nodes.tick(10)
     changes = away.replica().election.leader_changes
-    nodes.tick(4 * TENURE_NS // nodes.settings.raft.tick_ns)
+    nodes.tick(4 * LEAD_NS_MIN // nodes.settings.raft.tick_ns)
     assert away.leads()
     assert changes == away.replica().election.leader_changes
     # When the node has recovered, the leadership returns to it.
     preferred_node.engine.leader_transfers.draining = False
     preferred_node.disk_free = 1 << 40
-    nodes.until(preferred_node.leads, "the leadership to go home", ticks=4 * TENURE_NS // nodes.settings.raft.tick_ns)
+    nodes.until(preferred_node.leads, "the leadership to go home", ticks=4 * LEAD_NS_MIN // nodes.settings.raft.tick_ns)
 
 
 @pytest.mark.slow

@@ -176,7 +176,9 @@ def test_check_of_a_checkpoint_retains_nothing() -> None:
 
 @pytest.mark.interpreted
 def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If ascending keys arrive faster than they are read, a retained commit is added up instead, which finds a wrong sum."""
+    """If ascending keys arrive faster than they are read, a retained commit is added up instead, which finds a wrong
+    sum.
+    """
     monkeypatch.setattr("raftcache.statemachine.scrub.STEP_RECORDS", 2)
     nodes = InProcessCluster(1)
     node = nodes.lead()

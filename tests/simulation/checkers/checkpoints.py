@@ -1,11 +1,11 @@
 """Checks the rules of checkpoints on one node's disk, at the moment at which each could be broken.
 
-    retained pages        no page is written while a manifest that may survive a power cut names a commit that uses it
+    retained pages      no page is written while a manifest that may survive a power cut names a commit that uses it
     checkpoint          a manifest names a whole, synced state, and no state is damaged unless a fault has done that
     log compaction      the log is compacted only up to a checkpoint that both durable copies of the manifest name
     unverified state    a damaged commit is never opened
     refused state       a refused database is never opened again
-    retained bytes        only the checkpoint and running background work retain commits, and an overdue checkpoint is taken
+    retained bytes      only the checkpoint and background work retain commits, and an overdue checkpoint is taken
 
 `liveness` checks that a shard recovers from the loss of a state.
 """
@@ -185,7 +185,7 @@ class CheckedEngine(PagedEngine):
             if replica.state._live is self and self.reference_count() > 1 + tasks:
                 self._checker.fail(
                     "retained bytes",
-                    f"{replica.state.directory} has {self.reference_count()} retains and {tasks} running tasks",
+                    f"{replica.state.directory} has {self.reference_count()} references and {tasks} running tasks",
                 )
 
     def before_write(self, path: str, pages: range) -> None:

@@ -158,12 +158,12 @@ def test_blocks_stay_small_and_few() -> None:
     for key in keys:
         fingerprints.add(key)
         records.put(key, b"")
-    assert max(map(len, fingerprints._prints)) <= BLOCK_KEYS_MAX
-    assert len(fingerprints._prints) <= 1 + len(keys) // BLOCK_KEYS
+    assert max(map(len, fingerprints._fingerprints)) <= BLOCK_KEYS_MAX
+    assert len(fingerprints._fingerprints) <= 1 + len(keys) // BLOCK_KEYS
     for key in reversed(keys):
         fingerprints.remove(key)
         records.delete(key)
-    assert len(fingerprints._prints) <= 2
+    assert len(fingerprints._fingerprints) <= 2
 
 
 @pytest.mark.slow

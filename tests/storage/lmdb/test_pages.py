@@ -19,7 +19,9 @@ from tests.framework.storage.lmdb_files import CONFIG, Contents, read_all, write
 
 
 def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
-    """Checks every commit of a random workload with checkpoints, copies and restarts, and returns the rare cases it met."""
+    """Checks every commit of a random workload with checkpoints, copies and restarts, and returns the rare cases it
+    met.
+    """
     draw, path, records = Random(seed), directory / DATA_FILE, LmdbRecords(directory, CONFIG)
     model: Contents = {b"first": b""}
     records.put(b"first", b"")
@@ -76,7 +78,9 @@ def test_no_intact_file_is_rejected(tmp_path_factory: pytest.TempPathFactory, se
 
 
 def test_free_list_with_several_levels_is_accepted_and_counted(tmp_path: Path) -> None:
-    """While a commit is retained, every page of the file is either in use or counted by `replaced_bytes`, however long the list."""
+    """While a commit is retained, every page of the file is either in use or counted by `replaced_bytes`, however long
+    the list.
+    """
     records = LmdbRecords(tmp_path, CONFIG)
     records.put(b"0", b"")
     records.flush()

@@ -308,7 +308,9 @@ def test_idle_environment_is_closed_only_at_its_checkpoint(home: Home) -> None:
 def test_checkpoint_survives_the_closing_of_its_idle_environment(
     home: Home, monkeypatch: pytest.MonkeyPatch, retains_again: bool
 ) -> None:
-    """Commits after an idle environment was reopened spare its checkpoint; unless it is retained again, they ruin it."""
+    """Commits after an idle environment was reopened spare its checkpoint; unless it is retained again,
+    they ruin it.
+    """
     replica = Replica(home, lmdb=replace(LMDB, open_states=OpenEnvironments(1))).bootstrap()
     rewrite(replica, 2)
     replica.checkpoint()

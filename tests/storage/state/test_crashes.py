@@ -72,7 +72,9 @@ class Run:
 
 
 def write(replica: Replica, commits: int) -> None:
-    """Changes small and large values in so many commits. After three, LMDB has reused every page that is not retained."""
+    """Changes small and large values in so many commits. After three, LMDB has reused every page that is
+    not retained.
+    """
     for _ in range(commits):
         index = replica.machine.applied_index
         replica.put_many({b"small": b"%d" % index, b"large": b"%04d" % index * 600})

@@ -265,7 +265,9 @@ def test_a_slow_replica_does_not_retain_the_log_for_ever(make_machine: MakeMachi
 
 
 def test_a_short_log_frees_its_idle_segments_on_request(make_machine: MakeMachine) -> None:
-    """On a nearly full disk, the few entries that hold old segments are written again below `retained_bytes_max` too."""
+    """On a nearly full disk, the few entries that hold old segments are written again below
+    `retained_bytes_max` too.
+    """
     wal = make_machine().open()
     wal.create(R1, ShardId(0), None)
     wal.create(R2, ShardId(1), None)

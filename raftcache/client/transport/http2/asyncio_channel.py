@@ -38,7 +38,7 @@ together.
 """
 GRACEFUL_CLOSE_SECONDS: Final = 1.0
 """How long a closing client waits for its connections to shut down in an orderly way, before it aborts them."""
-TURNS_TO_ABORT: Final = 3
+LOOP_ITERATIONS_TO_ABORT: Final = 3
 """The number of event-loop iterations that asyncio needs to close the socket of an aborted transport."""
 
 
@@ -121,7 +121,7 @@ class Http2Channel:
             await asyncio.wait([self._dialling])
         # A transport that is aborted, or cut off in its handshake, closes its socket in one of the next event-loop
         # iterations.
-        for _ in range(TURNS_TO_ABORT):
+        for _ in range(LOOP_ITERATIONS_TO_ABORT):
             await asyncio.sleep(0)
 
     # --- Called by connections ----------------------------------------------------------------------------------------

@@ -224,7 +224,7 @@ class PendingCall(Exchange):
                 return
         if head.error_status is not None and trailers is None and (data or not event.ended):
             # This is no gRPC response: the rest is an error page for people.
-            self.give_up(failure_from_refusal(self.endpoint, head.error_status))
+            self.give_up(failure_from_error_status(self.endpoint, head.error_status))
         elif data or event.ended:
             self._on_body(data, event.ended, trailers or (event.headers if event.ended else None))
 
@@ -245,7 +245,7 @@ class PendingCall(Exchange):
                 return
             refusal = ErrorStatus(UNKNOWN, "the response ends without trailers") if last is None else self.status(last)
             if refusal is not None:
-                self.finish(failure_from_refusal(self.endpoint, refusal))
+                self.finish(failure_from_error_status(self.endpoint, refusal))
                 return
             message = reader.next()
             if message is None or reader.buffered:
@@ -256,7 +256,7 @@ class PendingCall(Exchange):
         self.finish(message)
 
 
-def failure_from_refusal(endpoint: str, refusal: ErrorStatus) -> CallFailure:
+def failure_from_error_status(endpoint: str, refusal: ErrorStatus) -> CallFailure:
     """Converts a gRPC error status from `endpoint` to a `CallFailure`."""
     return failure_from_status(endpoint, refusal.code, refusal.message, refusal.details)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.client.flows.failure import CallFailure, never_sent, response_lost
 from raftcache.client.flows.tracing import current_traceparent
-from raftcache.client.transport.http2.exchange import STREAM_WINDOW, CallOutcome, Exchange, failure_from_refusal
+from raftcache.client.transport.http2.exchange import STREAM_WINDOW, CallOutcome, Exchange, failure_from_error_status
 from raftcache.net.http2.grpc_wire import TRACEPARENT_FIELD, WireError, frame_message
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class StreamState(Exchange):
     def on_head(self, event: HeadersReceived) -> None:
         head = self.parse_head(event.headers)
         if head.error_status is not None and not event.ended:
-            self.give_up(failure_from_refusal(self.endpoint, head.error_status))
+            self.give_up(failure_from_error_status(self.endpoint, head.error_status))
             return
         if event.data:
             self.on_data(event.data, False)
@@ -154,7 +154,7 @@ class StreamState(Exchange):
     def on_trailers(self, trailers: HeaderList) -> None:
         refusal = self.status(trailers)
         if refusal is not None:
-            self.finish(failure_from_refusal(self.endpoint, refusal))
+            self.finish(failure_from_error_status(self.endpoint, refusal))
         elif self.reader is not None and self.reader.buffered:
             self.finish(response_lost(self.endpoint, "the stream ends inside of a message"))
         else:

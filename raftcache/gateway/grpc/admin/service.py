@@ -71,8 +71,8 @@ class _AdminMethod:
         self._run = run
         self._takes_caller = "caller" in inspect.signature(run).parameters
         self._auditor = CallAuditor(self._rule.audit, gateway.clock)
-        self._call_slots = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
-        self._user_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._call_semaphore = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._user_semaphores: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """The semaphore of each user who has a call running or waiting, by name."""
 
     async def __call__(self, call: GrpcCall) -> bytes | ErrorStatus:
@@ -85,16 +85,16 @@ class _AdminMethod:
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
                 )
-            async with self._user_slot(caller):
+            async with self._user_semaphore(caller):
                 return await self._respond(caller, call.message)
         except RaftCacheError as error:
             return error_status_of(error)
 
-    def _user_slot(self, caller: AdminCaller) -> AbstractAsyncContextManager[None]:
+    def _user_semaphore(self, caller: AdminCaller) -> AbstractAsyncContextManager[None]:
         """Returns the semaphore of the caller's user, or a no-op if the method needs a privilege or no user is known."""
         if isinstance(self._rule.right, Privilege) or not (user := caller.verified_user):
             return nullcontext()
-        return self._user_slots.setdefault(user, asyncio.Semaphore(USER_CALLS_AT_ONCE_MAX))
+        return self._user_semaphores.setdefault(user, asyncio.Semaphore(USER_CALLS_AT_ONCE_MAX))
 
     async def _admit(self, caller: AdminCaller) -> None:
         """Checks what needs no parsed request: that the caller is signed in, and has the method's privilege, if any.
@@ -109,7 +109,7 @@ class _AdminMethod:
 
     async def _respond(self, caller: AdminCaller, message: bytes) -> bytes:
         """Runs the handler once the call limit and the time budget allow, so that admin calls do not stall the node."""
-        await self._call_slots.acquire()
+        await self._call_semaphore.acquire()
         try:
             # Yield once. Otherwise a call that never waits would pass its slot on within the same event-loop iteration.
             await asyncio.sleep(0)
@@ -124,7 +124,7 @@ class _AdminMethod:
                 response = await (self._run(request, caller) if self._takes_caller else self._run(request))
             return response.SerializeToString()
         finally:
-            self._call_slots.release()
+            self._call_semaphore.release()
 
 
 def admin_methods(

@@ -76,7 +76,7 @@ _UNQUEUED: Final = _Unqueued()
 class _BlockedAttempt(SlotRequest):
     """The request that runs a blocking command once at the leader of its slot, without waiting."""
 
-    def __init__(self, blocked: "_Blocked") -> None:
+    def __init__(self, blocked: "_BlockedCommand") -> None:
         call = blocked.call
         slot = call.slot_of(call.keys[0])
         super().__init__(
@@ -95,7 +95,11 @@ class _BlockedAttempt(SlotRequest):
     def is_withdrawn(self) -> bool:
         """Returns whether the blocking command has ended, its client has hung up, or this node has left its cluster."""
         blocked = self._blocked
-        return blocked.attempt is not self or self.client.connection.hung_up or isinstance(blocked.ending, Unavailable)
+        return (
+            blocked.attempt is not self
+            or self.client.connection.hung_up
+            or isinstance(blocked.final_reply, Unavailable)
+        )
 
     def succeed(self, replies: list[bytes]) -> None:
         if self._blocked.attempt is self:
@@ -106,7 +110,7 @@ class _BlockedAttempt(SlotRequest):
             self._blocked.on_error(error)
 
 
-class _Blocked(BlockingCommand):
+class _BlockedCommand(BlockingCommand):
     """One blocking command of a client, from its start to its reply."""
 
     def __init__(
@@ -142,7 +146,7 @@ class _Blocked(BlockingCommand):
         """The monotonic time at which the client first began to wait."""
         self._idle_since_ns = 0
         """The monotonic time at which the last attempt ended, or 0 while one is in flight."""
-        self.ending: object = None
+        self.final_reply: object = None
         """The reply to give if the attempt in flight finds nothing, or None if the client will then wait again."""
 
     def try_once(self) -> None:
@@ -187,7 +191,7 @@ class _Blocked(BlockingCommand):
         if wait_hint:
             self._revision = int(wait_hint[0])
             self.arguments = self.arguments[: len(self.arguments) + 1 - len(wait_hint)] + wait_hint[1:]
-        if self._keeps_waiting():
+        if self._finish_or_wait():
             self.sleep()
 
     def on_error(self, error: RaftCacheError) -> None:
@@ -199,9 +203,9 @@ class _Blocked(BlockingCommand):
             is_transient = False
         else:
             is_transient = error.retryable or isinstance(error, (DeadlineExpired, SessionExpired, SessionWindow))
-        if not is_transient and (self.ending is None or not error.definite):
+        if not is_transient and (self.final_reply is None or not error.definite):
             self._finish(error)
-        elif self._keeps_waiting():
+        elif self._finish_or_wait():
             self._owner.back_off(self)
 
     def _take_attempt(self) -> _BlockedAttempt:
@@ -213,11 +217,11 @@ class _Blocked(BlockingCommand):
             feed.attempts -= 1
         return attempt
 
-    def _keeps_waiting(self) -> bool:
+    def _finish_or_wait(self) -> bool:
         """Ends the command if it is due to end, or else counts the client as blocked. Returns whether it waits."""
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
-        if self.ending is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
-            self._finish(NULL_ARRAY if self.ending is None else self.ending)
+        if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
+            self._finish(NULL_ARRAY if self.final_reply is None else self.final_reply)
             return False
         self._idle_since_ns = now_ns
         if not self.is_waiting:
@@ -279,8 +283,8 @@ class _Blocked(BlockingCommand):
             return
         if self.attempt is None or self.attempt.session is None:
             self._finish(reply)
-        elif self.ending is None:
-            self.ending = reply
+        elif self.final_reply is None:
+            self.final_reply = reply
 
     def _finish(self, reply: object) -> None:
         """Gives the client its reply, and releases all that the command holds."""
@@ -313,13 +317,13 @@ class BlockedClients:
     def __init__(self, env: RedisEnv, dispatcher: Dispatcher) -> None:
         self.env = env
         self.dispatcher = dispatcher
-        self._waiting: dict[int, _Blocked] = {}
+        self._waiting: dict[int, _BlockedCommand] = {}
         """The commands that have had to wait, by their ids."""
         self._last_id = 0
         self._feeds: dict[ShardId, WaiterFeed] = {}
-        self._backing_off: list[_Blocked] = []
+        self._backing_off: list[_BlockedCommand] = []
         """The commands whose attempts have failed, and which will wait for a wake-up after `RETRY_DELAY_SECONDS`."""
-        self._timeouts: dict[int, dict[_Blocked, None]] = {}
+        self._timeouts: dict[int, dict[_BlockedCommand, None]] = {}
         """The commands that have a timeout, by the number of the tick in which it expires. A timer cannot be cancelled,
         so a command gets its timer only shortly before the timeout.
         """
@@ -333,7 +337,7 @@ class BlockedClients:
 
     def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
         """Starts the validated command `call`. No other command of `client` may run until `pending` has its reply."""
-        blocked = _Blocked(self, client, call, wait, pending)
+        blocked = _BlockedCommand(self, client, call, wait, pending)
         client.blocking = blocked
         if client.connection.hung_up or client.connection.stopping:
             client.interrupt_blocking()
@@ -361,7 +365,7 @@ class BlockedClients:
 
     # --- Called by the commands ---------------------------------------------------------------------------------------
 
-    def add_waiting(self, blocked: _Blocked) -> None:
+    def add_waiting(self, blocked: _BlockedCommand) -> None:
         """Registers a blocking command that has to wait for the first time, and assigns its id."""
         self._last_id += 1
         blocked.id = self._last_id
@@ -369,7 +373,7 @@ class BlockedClients:
         if not self._ticking:
             self._schedule_tick()
 
-    def remove(self, blocked: _Blocked) -> None:
+    def remove(self, blocked: _BlockedCommand) -> None:
         """Forgets a command that has ended."""
         self._waiting.pop(blocked.id, None)
         tick = blocked.deadline_ns // TICK_NS
@@ -385,7 +389,7 @@ class BlockedClients:
             self._feeds[shard] = WaiterFeed(self.env, shard)
         return self._feeds[shard]
 
-    def back_off(self, blocked: _Blocked) -> None:
+    def back_off(self, blocked: _BlockedCommand) -> None:
         """Makes a command that could not run wait for a wake-up again, after `RETRY_DELAY_SECONDS`."""
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
@@ -398,7 +402,7 @@ class BlockedClients:
         due, self._backing_off = self._backing_off, []
         self.env.pacer.start(self._sleep_all(due, only_asleep=False))
 
-    def _sleep_all(self, commands: list[_Blocked], *, only_asleep: bool) -> Steps:
+    def _sleep_all(self, commands: list[_BlockedCommand], *, only_asleep: bool) -> Steps:
         """Calls `sleep` on each of `commands` that is between attempts. `only_asleep` skips the woken ones."""
         for blocked in commands:
             is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
@@ -407,7 +411,7 @@ class BlockedClients:
             yield
         return None
 
-    def _set_timer(self, blocked: _Blocked, now_ns: int) -> None:
+    def _set_timer(self, blocked: _BlockedCommand, now_ns: int) -> None:
         """Schedules a command's timeout 1 ms late, because event loops round timers and could fire early."""
         self.env.loop.call_later((max(0, blocked.deadline_ns - now_ns) + NS_PER_MS) / NS_PER_SECOND, blocked.on_timeout)
 
@@ -442,7 +446,7 @@ class BlockedClients:
             self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))
 
 
-def _count_attempt(blocked: _Blocked, feed: WaiterFeed) -> None:
+def _count_attempt(blocked: _BlockedCommand, feed: WaiterFeed) -> None:
     """Counts the attempt that `blocked` has in flight, if any, against `WOKEN_ATTEMPTS_MAX`."""
     if blocked.attempt is not None:
         blocked.counted_in = feed

@@ -17,7 +17,7 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.
 - `server`: the commands about the connection and the server, such as AUTH, CLIENT, CONFIG and INFO.
-- `fast_paths`: the fast paths that run common commands as one operation.
+- `fast_paths`: runs common commands as one operation.
 - `arguments`: parses the arguments that several commands read, or both paths of one.
 - `unsupported`: the names of the Redis commands that raftcache lacks.
 """

@@ -71,7 +71,7 @@ def _serve_with_topology(client: RedisClient, describe: _Describe, lists_slots: 
             done(CommandError(_DOWN))
         else:
             if lists_slots:
-                client.knows_slots_ns = topology.settled_ns
+                client.slots_known_at_ns = topology.settled_ns
             done(describe(client, list(topology.members.values())))
 
     return DeferredReply(lambda done: topology.refresh(partial(on_refreshed, done)))

@@ -19,7 +19,12 @@ from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
-from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out_whole, is_transient, shards_served
+from raftcache.gateway.redis.dispatch.multi_shard import (
+    FanoutRounds,
+    fan_out_with_known_slots,
+    is_transient,
+    shards_served,
+)
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import CommandError
@@ -173,7 +178,7 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
 
 def _dbsize(client: RedisClient) -> object:
     """Runs DBSIZE, which counts only the keys that the user may read."""
-    return fan_out_whole(
+    return fan_out_with_known_slots(
         client, partial(_dbsize_rounds if readable_keys(client).everything else count_readable_keys, client)
     )
 

@@ -36,13 +36,13 @@ SCAN_WINDOW_SLOTS: Final = 256
 """The most slots that one SCAN covers for a user who may read only some keys. So it examines at most a 64th of the
 other keys, and stops at a position that reveals nothing about them.
 """
-PASSED_KEYS_MAX: Final = 20_000
+EXAMINED_KEYS_MAX: Final = 20_000
 """The most keys that one command examines, in about 50 ms. Long keys and costly patterns count several times."""
-PASSED_BYTES_MAX: Final = 64 << 20
+EXAMINED_BYTES_MAX: Final = 64 << 20
 """The most bytes of records that one command reads. Verifying them takes about a millisecond per MiB."""
 
 _COUNTED_KEY_BYTES: Final = 256
-"""A long key counts as one more key against `PASSED_KEYS_MAX` for every this many bytes of its length."""
+"""A long key counts as one more key against `EXAMINED_KEYS_MAX` for every this many bytes of its length."""
 
 
 @dataclass(slots=True)
@@ -150,7 +150,7 @@ class _Listing:
         """Adds those of `keys` that the user may read and that match the pattern."""
         for position, key in enumerate(keys):
             if self.readable.contains(key):
-                self._pass(1 + len(key) // _COUNTED_KEY_BYTES, 0)
+                self._count_examined(1 + len(key) // _COUNTED_KEY_BYTES, 0)
                 if self._options.pattern.matches(key):
                     self._candidates[key] = None
             if position % 16 == 15:
@@ -163,27 +163,29 @@ class _Listing:
     def _read(self, operation: Scan | ListKeys) -> ScanResult | ListKeysResult:
         """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has examined too many keys or bytes."""
         page, work_bytes = self._view.list_keys(operation)
-        self._pass(0, work_bytes)
+        self._count_examined(0, work_bytes)
         return page
 
-    def _pass(self, keys: int, work_bytes: int) -> None:
-        """Counts keys matched and bytes read. Raises: `BatchTooLarge` past `PASSED_KEYS_MAX` or `PASSED_BYTES_MAX`."""
+    def _count_examined(self, keys: int, work_bytes: int) -> None:
+        """Counts keys matched and bytes read. Raises: `BatchTooLarge` past `EXAMINED_KEYS_MAX` or
+        `EXAMINED_BYTES_MAX`.
+        """
         self._passed_keys += keys * self._options.pattern.match_cost
         self._passed_bytes += work_bytes
-        if self._passed_keys > PASSED_KEYS_MAX or self._passed_bytes > PASSED_BYTES_MAX:
+        if self._passed_keys > EXAMINED_KEYS_MAX or self._passed_bytes > EXAMINED_BYTES_MAX:
             raise _too_many_keys()
 
 
 def _too_many_keys() -> BatchTooLarge:
     return BatchTooLarge(
-        f"in a script or transaction, one command may pass over at most {PASSED_KEYS_MAX} keys or {PASSED_BYTES_MAX} "
-        "bytes: begin the pattern with a longer literal prefix, or SCAN with a small COUNT"
+        f"in a script or transaction, one command may pass over at most {EXAMINED_KEYS_MAX} keys or "
+        f"{EXAMINED_BYTES_MAX} bytes: begin the pattern with a longer literal prefix, or SCAN with a small COUNT"
     )
 
 
 def _all_matches(listing: _Listing) -> Generator[None, None, list[bytes]]:
     """Returns all keys that `listing` selects. Raises: `BatchTooLarge` if it would have to examine too many."""
-    if not (yield from listing.add_by_prefix(PASSED_KEYS_MAX)):
+    if not (yield from listing.add_by_prefix(EXAMINED_KEYS_MAX)):
         raise _too_many_keys()
     return (yield from listing.selected())
 

@@ -34,7 +34,7 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     FanoutRounds,
     covers_own_slots_only,
     fan_out,
-    fan_out_whole,
+    fan_out_with_known_slots,
     require_known_slots,
     shards_served,
 )
@@ -263,7 +263,7 @@ def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[i
 
 def _keys(client: RedisClient, glob: bytes) -> object:
     """Runs KEYS, which lists the keys that match a pattern."""
-    return fan_out_whole(client, partial(_keys_rounds, client, GlobPattern(glob)))
+    return fan_out_with_known_slots(client, partial(_keys_rounds, client, GlobPattern(glob)))
 
 
 def _key_prefix(pattern: GlobPattern) -> bytes:

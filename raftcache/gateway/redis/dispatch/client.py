@@ -57,7 +57,7 @@ PIPELINE_BYTES_MAX: Final = 4 << 20
 """A client that holds more bytes than this starts no further command until those in flight have finished. It is the
 size of a full gRPC batch.
 """
-GIVEN_UP_NS: Final[int] = 100 * NS_PER_MS
+FAIL_FAST_NS: Final[int] = 100 * NS_PER_MS
 """For this long after a command has timed out waiting for its database, the next commands fail at once. Otherwise each
 command of a pipeline would wait for a deadline of its own.
 """
@@ -235,7 +235,7 @@ class RedisClient(ClientState):
             pending.method, self.last_command = command.method, command.name
             if command.needs is not RequiredRight.NOTHING:
                 self.access.admit(command.method)
-            if command.on_keys and not self._learn_kind():
+            if command.on_keys and not self._update_database_kind():
                 self._wait_for_database(arguments, pending)
                 return
             if self.tracking is not None and self.tracker.must_wait(self.tracking, command):
@@ -255,7 +255,7 @@ class RedisClient(ClientState):
         except (CommandError, RaftCacheError) as error:
             self._on_begun(arguments[0], pending, error)
 
-    def _learn_kind(self) -> bool:
+    def _update_database_kind(self) -> bool:
         """Updates `pinned`, and returns whether the next command on keys may start. It must wait if this node does not
         know the database yet, or if commands for the other kind of database are still running.
         """
@@ -278,7 +278,7 @@ class RedisClient(ClientState):
         error = self.services.refresh_database(self, self.transaction.selected)
         now_ns = self.env.gateway.clock.monotonic_ns()
         if now_ns >= pending.begun_ns + self.env.settings.deadline_ms * NS_PER_MS:
-            self._given_up_ns = now_ns + GIVEN_UP_NS
+            self._given_up_ns = now_ns + FAIL_FAST_NS
         if now_ns < self._given_up_ns:
             raise DeadlineExpired(error.message)
         self._exclusive = pending

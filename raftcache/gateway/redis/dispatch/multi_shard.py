@@ -44,7 +44,7 @@ def start_fanout(
     Fanout(client.env.gateway, rounds, _RetryTransient(client, timeout_ms, done)).attempt()
 
 
-def fan_out_whole(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
+def fan_out_with_known_slots(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
     """Does what `fan_out` does, for a command whose replies cluster clients add up over all masters."""
 
     def checked() -> FanoutRounds:
@@ -70,8 +70,8 @@ def require_known_slots(client: RedisClient) -> None:
     topology = client.services.topology
     if not topology.is_settled():
         raise Unavailable("the nodes do not agree yet on the master of each slot")
-    if client.knows_slots_ns < topology.settled_ns:
-        client.knows_slots_ns = topology.settled_ns
+    if client.slots_known_at_ns < topology.settled_ns:
+        client.slots_known_at_ns = topology.settled_ns
         raise CommandError("CLUSTERDOWN The slots of this node have changed: read them again, and ask all masters")
 
 

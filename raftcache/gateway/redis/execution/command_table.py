@@ -21,7 +21,7 @@ from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import check_asked_key, check_key
+from raftcache.statemachine.model.limits import check_key, check_lookup_key
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
@@ -282,7 +282,7 @@ class RedisCommand(Generic[AnyClient]):
             if self.creates_keys:
                 check_key(key, limits)
             else:
-                check_asked_key(key)
+                check_lookup_key(key)
         # They would not fit into one request to the leader, and finding their slots would take long.
         if key_bytes > limits.transaction_bytes_max and not self.paced:
             raise BatchTooLarge(

@@ -10,7 +10,8 @@ Rules of this file:
   arrive meanwhile are the next batch. Safety rests on the commit alone.
 - A call that only reads runs beside these batches. After a conflict it joins the slot's queue, so that a long read of a
   collection ends although others keep changing it.
-- Writes outside the batch cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs again.
+- Writes outside the batch cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs
+  again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
   outcome that it would have got alone.
 - A command may return a `DeferredReply`, as a script does.

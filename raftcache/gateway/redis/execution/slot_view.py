@@ -91,7 +91,7 @@ class ViewEntry:
     """The hash, list or other collection that the key holds. `SlotView.peek` may leave it out."""
 
 
-def _item_of(entry: KeyEntry | None) -> ViewEntry | None:
+def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
     """Returns a stored key as commands see it. A sliding TTL that the read will renew counts as renewed."""
     if entry is None:
         return None
@@ -238,7 +238,7 @@ class SlotView:
             return self._before[key]
         check_call_size(keys=len(self._before) + 1)
         self._count_key(key)
-        item = self._batch.changed[key] if key in self._batch.changed else _item_of(self._stored_entry(key))
+        item = self._batch.changed[key] if key in self._batch.changed else _view_entry_of(self._stored_entry(key))
         self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
         if item is not None and item.value_type is not ValueType.STRING:
             item = ViewEntry(b"", item.expiry, item.value_type, self._own_collection(key, item.collection))
@@ -294,13 +294,13 @@ class SlotView:
         if key in batch.changed:
             return batch.changed[key]
         if key in batch.stored or key in self._stored:
-            return _item_of(self._stored_entry(key))
+            return _view_entry_of(self._stored_entry(key))
         if key in batch.peeked:
-            return _item_of(batch.peeked[key])
+            return _view_entry_of(batch.peeked[key])
         entry = batch.reader.get(key, batch.namespace, batch.slot)
         if len(batch.peeked) < PEEKED_KEYS_MAX and (entry is None or len(entry.value) <= kept_bytes_max):
             batch.peeked[key] = entry
-        return _item_of(entry)
+        return _view_entry_of(entry)
 
     def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult | ListKeysResult, int]:
         """Returns one page of the stored keys of a pinned namespace, and the work that this took, in bytes. It makes

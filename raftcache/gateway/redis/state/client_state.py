@@ -86,7 +86,7 @@ class ClientState:
         self.namespace: str = namespace_of_database(0)
         """The name of the namespace that stores the selected database."""
         self.consistency = Consistency.LINEARIZABLE
-        self.knows_slots_ns: int = connection.opened_ns
+        self.slots_known_at_ns: int = connection.opened_ns
         """The monotonic time as of which a cluster client is taken to know the slots of this node."""
         self.transaction = MultiState()
         self.blocking: BlockingCommand | None = None

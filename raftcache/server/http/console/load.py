@@ -87,7 +87,7 @@ class LoadRecorder:
         self._operations = WindowedCounts[str](1)
         self._errors = WindowedCounts[tuple[str, str]](WINDOWS_MAX)
         self._activity = WindowedCounts[tuple[int, str]](NAMESPACE_WINDOWS)
-        self._offered: dict[ReplicaId, int] = {}
+        self._requests_received: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
         self._latest = NodeLoad()
@@ -167,7 +167,10 @@ class LoadRecorder:
     def _shard_rates(self, seconds: float) -> list[tuple[int, float]]:
         """Returns (shard, requests per second) for each local replica that got requests in the last `seconds`."""
         replicas = self._node.engine.replicas if self._node.engine is not None else {}
-        before, self._offered = self._offered, {number: each.requests_received for number, each in replicas.items()}
+        before, self._requests_received = (
+            self._requests_received,
+            {number: each.requests_received for number, each in replicas.items()},
+        )
         counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 

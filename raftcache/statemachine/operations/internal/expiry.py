@@ -45,6 +45,6 @@ class Renew(MaintenanceOperation):
 
     def execute(self, table: KeyTable) -> None:
         for key in table.limit_by_record_bytes(self.keys, self.namespace):
-            entry = table.stored_under(key, self.namespace)
+            entry = table.get_by_stored_key(key, self.namespace)
             if entry is not None and entry.sliding_ms and table.if_alive(entry) is not None:
                 table.set_lifetime(entry.key, self.namespace, lifetime_after_use(entry, table.clock_ms))

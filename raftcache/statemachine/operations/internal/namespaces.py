@@ -59,5 +59,5 @@ class Purge(MaintenanceOperation):
     def execute(self, table: KeyTable) -> None:
         if table.namespaces.is_dropped(self.namespace):
             keys = table.limit_by_record_bytes(self.keys, self.namespace)
-            stored = [key for key in keys if table.stored_under(key, self.namespace) is not None]
+            stored = [key for key in keys if table.get_by_stored_key(key, self.namespace) is not None]
             table.remove(stored, self.namespace, ChangeKind.DELETED)

@@ -10,7 +10,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.formats import U32
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import check_asked_key, check_namespace
+from raftcache.statemachine.model.limits import check_lookup_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import DeleteManyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
@@ -46,7 +46,7 @@ class DeleteMany(Operation):
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         for key in self.keys:
-            check_asked_key(key)
+            check_lookup_key(key)
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 

@@ -106,7 +106,7 @@ class ListKeys(KeyspaceRead):
                 or key_bytes >= PAGE_KEY_BYTES_MAX
             ):
                 return cursor
-            entry = table.stored_under(key, self.namespace)
+            entry = table.get_by_stored_key(key, self.namespace)
             assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
             visited, size, last = visited + 1, size + len(entry.value), cursor
             key_bytes += len(entry.key)

@@ -221,7 +221,7 @@ def test_a_listing_leaves_out_the_keys_of_other_users() -> None:
 @pytest.mark.interpreted
 def test_a_listing_passes_over_a_bounded_number_of_keys(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys with another prefix do not count, and a transaction without commands on keys has no such limit."""
-    monkeypatch.setattr(key_listing, "PASSED_KEYS_MAX", 3)
+    monkeypatch.setattr(key_listing, "EXAMINED_KEYS_MAX", 3)
     wire.call("MSET a1 1 a2 1 b1 1 b2 1")
     assert "may pass over at most" in wire.pipeline("MULTI", "DEL a1", "KEYS *x", "EXEC")[-1]
     assert [b"1", [b"a1", b"a2"]] == wire.pipeline("MULTI", "GET a1", "KEYS a*", "EXEC")[-1]

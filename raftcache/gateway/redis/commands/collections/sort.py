@@ -32,7 +32,7 @@ from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
-from raftcache.statemachine.model.limits import ASKED_KEY_BYTES_MAX
+from raftcache.statemachine.model.limits import LOOKUP_KEY_BYTES_MAX
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import is_pinned
 
@@ -230,7 +230,7 @@ def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
         return element if pattern == b"#" else None
     suffix, _, name = rest.partition(b"->")
     key = prefix + element + (suffix if name else rest)
-    item = view.look_up(key) if len(key) <= ASKED_KEY_BYTES_MAX else None
+    item = view.look_up(key) if len(key) <= LOOKUP_KEY_BYTES_MAX else None
     if item is None or item.value_type is not (ValueType.HASH if name else ValueType.STRING):
         return None
     return item.value if item.collection is None else FieldMap(item.collection).get(name)
