@@ -29,7 +29,7 @@ from raftcache.server import supervisor
 
 data_dir, port, prelude, script = sys.argv[1:]
 exec(prelude)
-config = Config(node=NodeSection(name="h", processes=2, data_dir=data_dir), listen=ListenSection(admin=f"127.0.0.1:{port}"))
+config = Config(node=NodeSection(name="h", processes="2", data_dir=data_dir), listen=ListenSection(admin=f"127.0.0.1:{port}"))
 host = supervisor.Supervisor(config, ["/bin/sh", "-c", script], lambda _: signal.raise_signal(signal.SIGTERM))
 print("clean" if asyncio.run(host.run()) else "failed", end="")
 """

@@ -51,6 +51,8 @@ PROJECT = (
     "raftcache.feature_level",
     "raftcache.formats",
     "msgspec.Meta",
+    "msgspec.Struct",
+    "raftcache.config.settings",
     "raftcache.dataclass_format",
 )
 

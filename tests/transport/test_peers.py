@@ -279,9 +279,9 @@ GOOD_SECTION = section((ShardId(1), heartbeat()))
     ("stream", "words"),
     [
         (RAFT_FRAME[:-1] + bytes([RAFT_FRAME[-1] ^ 1]), "checksum"),
-        (bytes(encode_frame(FrameType.RAFT, GOOD_SECTION[:-1])), "ends at byte"),
-        (bytes(encode_frame(FrameType.RAFT, GOOD_SECTION + b"x")), "ends at byte"),
-        (bytes(encode_frame(FrameType.RAFT, b"\x02" + GOOD_SECTION[1:])), "format 2"),
+        (bytes(encode_frame(FrameType.RAFT, GOOD_SECTION[:-1])), "Raft messages is malformed"),
+        (bytes(encode_frame(FrameType.RAFT, GOOD_SECTION + b"x")), "Raft messages is malformed"),
+        (bytes(encode_frame(FrameType.RAFT, b"\xff" + GOOD_SECTION[1:])), "format version 255"),
         (bytes(encode_frame(FrameType.RESPONSE, bytes(9))), "RESPONSE"),
         (bytes(encode_frame(FrameType.HELLO, b"")), "HELLO"),
         (bytes(encode_frame(FrameType.SNAPSHOT_CHUNK, b"abc")), "not for snapshots"),

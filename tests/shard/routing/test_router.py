@@ -1193,7 +1193,7 @@ def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_metadat
         old = node.engine.owner(slot)
         new = ShardId(3 - old)
         node.engine.local(old).machine.table.set_owned_slots(())
-        node.engine.local(new).machine.table.set_owned_slots([(slot, slot + 1)])
+        node.engine.local(new).machine.table.set_owned_slots(((slot, slot + 1),))
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
         metadata = node.engine.metadata

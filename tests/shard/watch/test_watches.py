@@ -296,7 +296,7 @@ def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
     [
         ({"key": b"a", "prefix": b"a"}, "one of"),
         ({"lo": b"b", "hi": b"a"}, "empty"),
-        ({"key": bytes(65_537)}, "allows 65536"),
+        ({"key": bytes(65_537)}, "allows keys of 65536"),
         ({"kinds": [9]}, "kinds"),
         ({"position": "é"}, "damaged"),
         ({"position": WatchPosition(77, [(0, SLOT_COUNT, 0), (1, 2, 0)]).encode()}, "damaged"),
