@@ -22,6 +22,7 @@ import raftcache.raft.core as core
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntries, Heartbeat, VoteReply
 from raftcache.raft.ready import RaftRole
+from tests.framework import settings as settings_module
 from tests.framework.raft import cluster as cluster_module
 
 RAFT = Path(core.__file__).parent
@@ -509,8 +510,8 @@ def resolve(path: str) -> Callable[..., None]:
 def run_against(guard: Guard, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the guard's test with a core made from this text."""
     made = core_with(guard.module, text, monkeypatch)
-    for name in ("Raft", "RaftConfig"):
-        monkeypatch.setattr(cluster_module, name, getattr(made, name))
+    for user, name in ((cluster_module, "Raft"), (settings_module, "RaftConfig")):
+        monkeypatch.setattr(user, name, getattr(made, name))
         monkeypatch.setattr(core, name, getattr(made, name))
     resolve(guard.noticed_by)(**guard.arguments)
 

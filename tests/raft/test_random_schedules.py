@@ -229,7 +229,7 @@ class Schedule:
         if shell is not None and self.random.random() < 0.2 and len(self.cluster.running) > 2:
             if any(other.raft.snapshot_wanted for other in self.cluster.running):
                 return
-            shell.lose_state()
+            shell.lose_state(knows_members=True)
             self.cluster.post(shell.run())
 
     def unreachable(self) -> None:

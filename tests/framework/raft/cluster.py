@@ -279,10 +279,13 @@ class Shell:
         self.running = False
         self.stalled = self.apply_stalled = False
 
-    def lose_state(self) -> None:
-        """Restarts the replica with its log, but without its checkpoint and the configuration stored in it."""
+    def lose_state(self, *, knows_members: bool = False) -> None:
+        """Restarts the replica with its log, but without its checkpoint. Unless it `knows_members`, the checkpoint's
+        configuration is lost too, which by itself keeps the replica from campaigning.
+        """
         self.crash()
-        self.image.checkpoint = Checkpoint(SnapshotMeta(Index(0), Term(0), Configuration()))
+        members = self.image.checkpoint.meta.configuration if knows_members else Configuration()
+        self.image.checkpoint = Checkpoint(SnapshotMeta(Index(0), Term(0), members))
         self.restart()
 
     def fetch_from(self, other: "Shell") -> bool:

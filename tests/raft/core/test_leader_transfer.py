@@ -191,7 +191,7 @@ def test_timeout_now_is_ignored_by_replicas_that_cannot_lead() -> None:
         assert (shell.raft.role, shell.raft.term) == (RaftRole.FOLLOWER, 2)
     lost = Shell(1)
     lost.deliver(beat(2, 1, 2))
-    lost.lose_state()
+    lost.lose_state(knows_members=True)
     lost.deliver(TimeoutNow(ONE, TWO, Term(2)))
     assert (lost.raft.role, lost.raft.term) == (RaftRole.FOLLOWER, 2)
 
@@ -276,7 +276,7 @@ def test_leader_goes_on_where_the_target_cannot_lead() -> None:
     """
     cluster = led_by_1()
     with cluster.dropping(lambda m: isinstance(m, (InstallSnapshot, SnapshotRequest))):
-        cluster[2].lose_state()
+        cluster[2].lose_state(knows_members=True)
         cluster.settle()
     with cluster.dropping(lambda m: isinstance(m, InstallSnapshot)):
         assert cluster[1].raft.is_transfer_candidate(TWO)

@@ -315,7 +315,7 @@ def test_lost_state_is_brought_back_by_a_snapshot_without_losing_the_log() -> No
         cluster.propose(1, b"%d" % number)
     shell = cluster[3]
     last = shell.raft.last_index
-    shell.lose_state()
+    shell.lose_state(knows_members=True)
     assert shell.raft.snapshot_wanted
     # Until then it acknowledges: the group of 1 and 3 commits without 2.
     cluster.crash(2)
@@ -341,7 +341,7 @@ def test_repaired_replicas_elect_a_leader() -> None:
     for shell in cluster.shells:
         shell.compact()
     for number in (2, 3):
-        cluster[number].lose_state()
+        cluster[number].lose_state(knows_members=True)
         assert cluster[number].raft.configuration == Configuration()
         cluster.tick(ELECTION_TICKS)
     cluster.assert_converged()
@@ -359,7 +359,7 @@ def test_repaired_replica_keeps_the_change_after_the_snapshot() -> None:
     cluster[2].compact()
     cluster.add(4)
     cluster.change(1, ConfigurationChange(add_learners=ids(4)))
-    cluster[2].lose_state()
+    cluster[2].lose_state(knows_members=True)
     cluster.tick(ELECTION_TICKS)
     assert cluster[2].raft.configuration == cluster[1].raft.configuration
     assert cluster[2].raft.configuration.learners == ids(4)
@@ -372,7 +372,7 @@ def test_replica_without_its_state_votes_but_does_not_campaign() -> None:
     cluster.elect(1)
     cluster.propose(1, b"x")
     cluster.crash(1)
-    cluster[2].lose_state()
+    cluster[2].lose_state(knows_members=True)
     cluster.tick(5 * ELECTION_TICKS, only=2)
     cluster[2].call("campaign")
     assert cluster[2].raft.role is RaftRole.FOLLOWER
@@ -387,7 +387,7 @@ def test_leader_whose_state_is_lost_steps_down() -> None:
     cluster.propose(1, b"x")
     for shell in cluster.shells:
         shell.checkpoint()
-    cluster[1].lose_state()
+    cluster[1].lose_state(knows_members=True)
     cluster.settle()
     assert cluster[1].raft.role is RaftRole.FOLLOWER
     cluster.wait_for_leader(among=(2, 3))
@@ -485,7 +485,7 @@ def test_checkpoint_wanted_ends_with_the_leadership() -> None:
 def test_lost_state_is_asked_for_at_once_and_then_at_a_steady_pace() -> None:
     """A request may be lost, so it is repeated with every election timeout, and at once with a new leader."""
     shell = Shell(1)
-    shell.lose_state()
+    shell.lose_state(knows_members=True)
     shell.step(beat(2, 1, 2))
     shell.tick()
     asked = [len(only(shell.run(), SnapshotRequest))]

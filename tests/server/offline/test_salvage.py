@@ -1,5 +1,6 @@
 """Salvaging a damaged LMDB file and replaying its log saves what can be read, names the rest, and invents nothing."""
 
+import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -464,7 +465,9 @@ def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, da
     replica.run(Delete(b"deleted"))
     state = replica.checkpoint()
     replica.run(CollectGarbage(TERM, replica.machine.first_keys(GARBAGE, 10), 100))
-    overwrite(state, Path(state.path).read_bytes().rindex(damaged) + len(damaged) + 2, b"\xff")
+    # A split of a page leaves stale bytes behind, so the file may hold a record more than once.
+    for found in re.finditer(re.escape(damaged), Path(state.path).read_bytes()):
+        overwrite(state, found.end() + 2, b"\xff")
     saved, loss = replica.recover(state)
     assert {b"whole"} == saved.keys() - set(KEYS)
     assert (lost, [] if lost else stored(b"broken"), 1 - lost) == (loss.count, loss.keys, loss.unproven_keys)
