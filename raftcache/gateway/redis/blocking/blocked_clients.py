@@ -47,8 +47,8 @@ FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
 command could return nil although its key has an element.
 """
 WOKEN_ATTEMPTS_MAX: Final = 128
-"""The most attempts of woken clients that are in flight to one shard. One entry of a stream may wake thousands, and a
-node has at most 1,024 requests in flight to another.
+"""The most blocking commands that are in flight to one shard after a wake-up. One entry of a stream may wake thousands
+of clients, and a node has at most 1,024 requests in flight to another.
 """
 WAITED_KEY_BYTES: Final = 512
 """The memory that is counted against a blocked client for each key for which it waits. Most of that memory is on the
@@ -111,7 +111,9 @@ class _BlockedAttempt(SlotRequest):
 
 
 class _BlockedCommand(BlockingCommand):
-    """One blocking command of a client, from its start to its reply."""
+    """One blocking command of a client, from its start to its reply. Each attempt runs it once at the leader. Between
+    attempts it waits in a feed (`WaiterFeed`), through which the leader wakes it.
+    """
 
     def __init__(
         self, owner: "BlockedClients", client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply
@@ -218,7 +220,9 @@ class _BlockedCommand(BlockingCommand):
         return attempt
 
     def _finish_or_wait(self) -> bool:
-        """Ends the command if it is due to end, or else counts the client as blocked. Returns whether it waits."""
+        """Ends the command if it has timed out or has a `final_reply`, and returns False. Otherwise it counts the
+        client as blocked, and returns True.
+        """
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
             self._finish(NULL_ARRAY if self.final_reply is None else self.final_reply)
@@ -312,7 +316,9 @@ class _BlockedCommand(BlockingCommand):
 
 
 class BlockedClients:
-    """Runs the blocking commands, such as BLPOP, of all Redis clients of this node."""
+    """Runs the blocking commands, such as BLPOP, of all Redis clients of this node. Each attempt runs a command once at
+    the leader. Each shard has a feed (`WaiterFeed`), which tells its leader who waits, and receives the wake-ups.
+    """
 
     def __init__(self, env: RedisEnv, dispatcher: Dispatcher) -> None:
         self.env = env
@@ -330,9 +336,9 @@ class BlockedClients:
         self._timed_tick = 0
         """The number of the latest tick for whose timeouts the timers have been set."""
         self._epoch = 0
-        """The epoch of the cluster metadata with which the namespaces of all waiters were last compared."""
+        """The epoch of the cluster metadata when the waiting commands last looked up their namespaces and shards."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
-        """The shard of each slot at that time. A split changes it before the epoch."""
+        """The shard of each slot when `_epoch` was last set. A split changes the owners before the epoch."""
         self._ticking = False
 
     def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
@@ -403,7 +409,7 @@ class BlockedClients:
         self.env.pacer.start(self._sleep_all(due, only_asleep=False))
 
     def _sleep_all(self, commands: list[_BlockedCommand], *, only_asleep: bool) -> Steps:
-        """Calls `sleep` on each of `commands` that is between attempts. `only_asleep` skips the woken ones."""
+        """Registers each of `commands` that is between attempts for a wake-up. `only_asleep` skips the woken ones."""
         for blocked in commands:
             is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
             if blocked.is_waiting and blocked.attempt is None and (is_asleep or not only_asleep):
@@ -447,7 +453,7 @@ class BlockedClients:
 
 
 def _count_attempt(blocked: _BlockedCommand, feed: WaiterFeed) -> None:
-    """Counts the attempt that `blocked` has in flight, if any, against `WOKEN_ATTEMPTS_MAX`."""
+    """Counts the request that `blocked` has in flight, if any, against the limit `WOKEN_ATTEMPTS_MAX` of `feed`."""
     if blocked.attempt is not None:
         blocked.counted_in = feed
         feed.attempts += 1

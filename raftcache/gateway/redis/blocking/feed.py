@@ -23,14 +23,15 @@ from raftcache.ids import NodeId, ShardId
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10
-"""The memory of waiters' keys at which one update to a leader is full, because the leader applies an update in one
-step. That is about a thousand short keys.
+"""The most memory of blocked clients' keys in one update to a leader, which applies the update in one step. That is
+about a thousand short keys.
 """
 
 
 class WaiterFeed:
-    """The blocked clients of this node that wait for keys of one shard. It sends each change to the shard's leader, and
-    all of them again to a new one.
+    """The blocked clients of this node (waiters) that wait for keys of one shard. It sends each change to the shard's
+    leader, in a numbered series of updates. After an error or a change of leader, a new series reports all waiters
+    again.
     """
 
     def __init__(self, env: RedisEnv, shard: ShardId) -> None:

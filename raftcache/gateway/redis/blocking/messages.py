@@ -14,7 +14,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.rpc.declaration import Rpc
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
-"""The interval of the timers that run while a node has waiters: one Raft tick."""
+"""The interval of the timers that run while clients are blocked: one Raft tick."""
 HOLD_NS: Final[int] = 400 * NS_PER_MS
 """The longest time for which a leader delays its response to a `WaiterUpdate` while it has nobody to wake. The regular
 responses and updates let each side notice when the other has gone.
@@ -48,7 +48,9 @@ class KeyWaiter(Struct, array_like=True):
 
 
 class WaiterUpdate(Struct, array_like=True):
-    """The changes to the blocked clients of one node that wait for keys of one shard."""
+    """The changes to the blocked clients (waiters) of one node that wait for keys of one shard. Updates form a series,
+    which the node begins anew after an error or a change of leader.
+    """
 
     shard: ShardId
     series: int
@@ -63,4 +65,6 @@ class WaiterUpdate(Struct, array_like=True):
 
 
 UPDATE_WAITERS: Final = Rpc(139, WaiterUpdate, list[int], timeout_ms=1400, request_bytes_max=None)
-"""Returns the ids of the woken waiters, within `HOLD_NS` and `SILENCE_NS`. One waiter may have megabytes of keys."""
+"""Tells a leader which clients are blocked, and returns the ids of those that it wakes. The timeout is `HOLD_NS` plus
+`SILENCE_NS`. The size has no limit, because one client may wait for megabytes of keys.
+"""

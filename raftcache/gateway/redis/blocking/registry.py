@@ -36,7 +36,7 @@ Redis command reports, such as a commit that is applied after its deadline.
 
 
 class _NodeWaiters:
-    """One node's waiters for the keys of one shard, and the state of its series of updates."""
+    """A leader's record of one node's blocked clients (waiters) in a shard, and of its series of `WaiterUpdate`s."""
 
     def __init__(self, series: int) -> None:
         self.series = series
@@ -63,7 +63,7 @@ class _NodeWaiters:
 
 
 class _Registration:
-    """A leader's record of one waiter. It is in the queue of each of the waiter's keys."""
+    """A leader's record of one blocked client. It is in the queue of each key for which the client waits."""
 
     def __init__(self, node: _NodeWaiters, waiter: KeyWaiter, since_ns: int, arrival: int) -> None:
         self.node = node
@@ -77,7 +77,7 @@ class _Registration:
         self.queues: list[_KeyQueue] = []
         self.is_woken = False
         self.claimed: _KeyQueue | None = None
-        """The queue of the key that has woken this client, and on whose elements it has a claim, or None."""
+        """The queue of the key that has woken this client, and whose elements it is expected to take, or None."""
 
 
 def _seniority(registration: _Registration) -> tuple[int, int]:
@@ -97,7 +97,8 @@ class _KeyQueue:
 
 
 class _ShardWaiters:
-    """The blocked clients of all nodes that wait for keys of one shard, during one term of this node as its leader.
+    """The blocked clients (waiters) of all nodes for keys of one shard, during one term of this node as its leader. A
+    woken waiter has a claim on the elements that it is expected to take, so that they wake nobody else.
 
     The methods that look at keys raise `Unavailable` once that term has ended.
     """
@@ -191,7 +192,7 @@ class _ShardWaiters:
 
 
 def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None]) -> None:
-    """Releases a waiter's claim on a key, if any, and adds that key's queue to `affected`."""
+    """Frees the elements that are reserved for a woken client, if any, and adds their key's queue to `affected`."""
     queue = registration.claimed
     if queue is not None:
         queue.claimed_count -= registration.count
@@ -200,7 +201,7 @@ def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None])
 
 
 class WaiterRegistry:
-    """The waiters of all nodes for the keys of the shards that this node leads."""
+    """The blocked clients (waiters) of all nodes that wait for keys of the shards that this node leads."""
 
     def __init__(self, env: RedisEnv) -> None:
         self._env = env
@@ -208,7 +209,9 @@ class WaiterRegistry:
         self._ticking = False
 
     def on_update(self, from_node: NodeId, update: WaiterUpdate, done: OnResponse[list[int]]) -> None:
-        """Serves `UPDATE_WAITERS`. After an error, the node must report all its waiters anew."""
+        """Applies a node's changes to its waiters. `done` gets the ids of the woken ones, or an error, after which the
+        node must report all its waiters anew.
+        """
         now_ns = self._env.gateway.clock.monotonic_ns()
         shard = self._leading(update.shard, now_ns)
         if not update.sequence:
@@ -263,7 +266,9 @@ class WaiterRegistry:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Sweeps some keys, sends the due responses, and drops the waiters of silent nodes and of ended terms."""
+        """Checks some keys for missed wake-ups, and sends the due responses. It also drops the waiters of silent nodes,
+        and of shards whose term has ended.
+        """
         self._ticking = False
         self._keep_ticking()
         now_ns = self._env.gateway.clock.monotonic_ns()
