@@ -27,8 +27,9 @@ class TimeUnit:
     """Whether the time is a Unix time, and not a duration."""
 
     def expiry(self, time: int, now_ms: int, name: str, *, positive: bool = True) -> KeyExpiry:
-        """Returns the expiry for `time`. Raises: `CommandError`, which mentions the command `name`, if it overflows 64
-        bits, or must be `positive` and is not.
+        """Returns the expiry for a `time` in this unit.
+
+        Raises: `CommandError` for the command `name` if the time overflows 64 bits or, with `positive`, is 0 or less.
         """
         time_ms = time * self.ms
         if not (1 if positive else INTEGER_MIN) <= time_ms <= INTEGER_MAX - (0 if self.absolute else now_ms):
@@ -117,7 +118,7 @@ def _parse_cursor(argument: bytes) -> int:
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:
-    """Returns the option `word`. Raises: `CommandError` if another option of its group was given `before`."""
+    """Returns the option `word`. Raises: `CommandError` if `before`, an earlier choice or b"", is another option."""
     if before and before != word:
         raise CommandError(SYNTAX_ERROR)
     return word

@@ -61,7 +61,7 @@ class DatabaseChange:
         self._epoch = 0
         """The epoch of the list of namespaces that the shards must reach."""
         self._numbers: set[int] = set()
-        """The numbers that the databases had before the change, and have after it."""
+        """The namespace numbers of the databases, both before and after the change."""
         self._obstacle = ""
         """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
         self._deadline_ns = self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
@@ -75,7 +75,7 @@ class DatabaseChange:
             self._on_updated(error)
 
     def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns the changed list of namespaces, and notes the numbers whose shards must adopt it. It changes nothing
+        """Returns `listed` with the change applied, and notes the affected namespaces in `_numbers`. It changes nothing
         once the client has its reply.
         """
         if self._replied:
@@ -192,7 +192,7 @@ def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def count_keys(client: RedisClient, namespace: int) -> ShardOperations:
-    """Returns a `CountKeys` for each shard of `namespace` or, in cluster mode, for each whose master this node is."""
+    """Returns a `CountKeys` for each shard of `namespace`. In cluster mode, only this node's own shards count."""
     return [(shard, CountKeys(namespace)) for shard in shards_served(client, namespace)]
 
 

@@ -34,7 +34,7 @@ _DENSE_BYTES: Final = _REGISTERS * 6 // 8
 _HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
 """The header of the dense encoding. Its last bit marks the count that Redis caches there as out of date."""
 _EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (_REGISTERS // 4), "little")
-"""The mask of the even-numbered registers."""
+"""The bit mask that selects the even-numbered registers of a HyperLogLog that is packed into one integer."""
 _GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (_REGISTERS // 4), "little")
 """The bit just above each even-numbered register. With these bits set, one subtraction compares all those registers."""
 _LOW_SIX_BITS: Final = bytes(range(64)) * 4
@@ -106,7 +106,8 @@ def _raise_register(dense: bytearray, index: int, rank: int) -> None:
 
 
 def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
-    """Returns the packed registers of the union of `keys`. With `counted`, the lookups count as hits or misses.
+    """Returns the packed registers of the union of the HyperLogLogs under `keys`. With `counted`, the lookups count as
+    keyspace hits or misses.
 
     Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` beyond `SPARSE_BYTES_MAX`.
     """

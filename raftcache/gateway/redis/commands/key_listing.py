@@ -76,7 +76,9 @@ def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:
 
 
 class _Listing:
-    """The keys that one command has found so far: those that the user may read, and that `options` may select."""
+    """The keys that a KEYS, SCAN or DBSIZE in a script or transaction has found so far: those that the user may read,
+    and that match the pattern of `options`.
+    """
 
     def __init__(self, view: SlotView, name: str, options: ScanOptions) -> None:
         """Begins the listing of the command `name`. Raises: `InvalidRequest` if the database is sharded."""
@@ -136,7 +138,7 @@ class _Listing:
         return reached % CURSOR_END
 
     def selected(self) -> Generator[None, None, list[bytes]]:
-        """Returns those of the added keys that exist after the earlier commands, and have the wanted type."""
+        """Returns the found keys that have the wanted type, and still exist after the uncommitted writes."""
         keys = []
         for position, key in enumerate(self._candidates):
             item = self._view.get(key)

@@ -90,7 +90,7 @@ def readable_keys(client: RedisClient) -> PrefixSet:
 
 
 def _readable_parts(client: RedisClient, prefix: bytes) -> list[tuple[ShardId, KeyRange]]:
-    """Returns the readable ranges of the keys that begin with `prefix`, for each shard that serves the client."""
+    """Returns the key ranges under `prefix` that the client may read, paired with each shard that it must scan."""
     ranges = readable_keys(client).intersect(prefix, prefix_end(prefix))
     return [(shard, each) for shard in shards_served(client, _namespace(client)) for each in ranges]
 
@@ -137,7 +137,7 @@ def _keys_per_page(pattern: GlobPattern) -> int:
 
 
 def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if an argument is too long for a pattern. No other valid one reaches that limit."""
+    """Raises `InvalidRequest` if an argument of SCAN or KEYS is too long for a pattern. Valid options are shorter."""
     check_pattern(argument)
 
 
@@ -246,7 +246,7 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
 
 
 def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[int, int, ShardId]]:
-    """Returns the cursor ranges `[lo, hi)` that a SCAN has still to read, with their shards. The next one is last."""
+    """Returns the cursor ranges `[lo, hi)` that a SCAN has still to read, as `(lo, hi, shard)` in descending order."""
     namespace, cursor = _namespace(client), options.cursor
     shards = set(shards_of_namespace(client.env.gateway, namespace))
     if is_pinned(namespace):

@@ -99,7 +99,9 @@ class _ScriptBridge:
         """The generator of a long command that the script has called and that has paused, or None."""
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-        """Passes the script's `outcome` to `done`. A refusal takes its place, even if the script has caught it."""
+        """Passes the script's `outcome` to `done`. If raftcache has refused one of its requests, `done` gets that error
+        instead, even if the script has caught it.
+        """
         done(self._refusal or outcome)
 
     def respond(self, request: list[bytes]) -> list[bytes] | None:
@@ -209,7 +211,11 @@ class _ScriptBridge:
 
 
 class ScriptCommands:
-    """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources."""
+    """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources.
+
+    In an ordinary run, each `redis.call` is a round trip from the Lua process. In a speculative run, that process
+    predicts the replies, and returns a transcript of them for the node to verify.
+    """
 
     def __init__(
         self, gateway: Gateway, node: Node, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
@@ -328,7 +334,9 @@ class ScriptCommands:
         return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None
 
     def _add_to_group(self, group: ScriptGroup, view: SlotView, arguments: list[bytes], protocol: int) -> bool:
-        """Adds a command and the values of its keys to `group`. Returns False unless it can run speculatively."""
+        """Adds the command `arguments` and the values of its keys to `group`, if it is a script that can run
+        speculatively. Returns whether it is.
+        """
         if len(arguments) > 3 + SCRIPT_PARTS_MAX:
             return False
         size = 0
@@ -377,7 +385,7 @@ class ScriptCommands:
     # --- The script cache ---------------------------------------------------------------------------------------------
 
     def _on_loaded(self, request: tuple[int, bytes]) -> None:
-        """Serves `LOAD_SCRIPT`."""
+        """Caches a script that SCRIPT LOAD has sent to all nodes. `request` is the user's id and the source."""
         user, source = request
         self._cache.add(user, source)
 

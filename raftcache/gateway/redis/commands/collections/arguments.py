@@ -46,7 +46,7 @@ def parse_pop_count(argument: bytes) -> int:
 
 
 def read_keys(reader: ArgumentReader, too_few: str = SYNTAX_ERROR) -> list[bytes]:
-    """Reads `numkeys` and so many keys. Raises: `CommandError`, with the text `too_few` if keys are missing."""
+    """Reads a count and that many keys. Raises: `CommandError`, with the text `too_few` if keys are missing."""
     return reader.take_many(parse_at_least(reader.take(), 1, "ERR numkeys should be greater than 0"), too_few)
 
 

@@ -131,7 +131,7 @@ def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
 
 
 def _blmpop(view: SlotView, timeout: bytes, keys: list[bytes], left: bool, count: int) -> Steps:
-    """Runs one attempt of BLMPOP. Redis checks its timeout last."""
+    """Runs BLMPOP once, without waiting. As in Redis, `timeout` is validated after the other arguments."""
     parse_timeout_seconds(timeout)
     return _mpop(view, keys, left, count)
 

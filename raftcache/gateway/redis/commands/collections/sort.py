@@ -71,7 +71,7 @@ class _SortOptions:
 
 
 def _operands_of(reader: ArgumentReader, wanted: tuple[bytes, ...]) -> Iterator[bytes]:
-    """Yields the operand of each of the `wanted` options. It skips invalid ones, which fail only when SORT runs."""
+    """Yields the operands of the `wanted` options of SORT. It skips invalid options, which fail when SORT runs."""
     while reader.left():
         option = keyword(reader.take())
         if option in _OPERANDS:

@@ -24,7 +24,9 @@ _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument
 
 
 def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
-    """Parses an id such as `5-1` into 16 bytes. One such as `5` gets `missing_sequence`. Raises: `CommandError`."""
+    """Parses a stream id such as `5-1` into 16 bytes. An id without a sequence number, such as `5`, gets
+    `missing_sequence`. Raises: `CommandError`.
+    """
     match = _ID.fullmatch(argument) if len(argument) <= _ID_TEXT_BYTES_MAX else None
     if match is not None:
         time_ms, sequence = int(match[1]), int(match[2] or missing_sequence)
@@ -34,7 +36,7 @@ def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
 
 
 def shifted_id(entry_id: bytes, distance: int) -> bytes:
-    """Adds `distance` to `entry_id` as to one 128-bit number. The sum must be a valid id."""
+    """Returns the stream id `entry_id`, read as a 128-bit number, plus `distance`. The sum must be a valid id."""
     return (int.from_bytes(entry_id, "big") + distance).to_bytes(STREAM_ID_BYTES, "big")
 
 

@@ -39,7 +39,9 @@ BLOCK_ENTRIES_MAX: Final = 100
 """Trimming with `~` removes blocks of at most this many entries, as in Redis. So most XADDs change only one end."""
 
 BLOCK_BYTES_MAX: Final = 8192
-"""The most quota bytes of such a block. With large entries, it has fewer than `BLOCK_ENTRIES_MAX`."""
+"""The most quota bytes of a block of entries that trimming with `~` removes. So a block of large entries has fewer than
+`BLOCK_ENTRIES_MAX`.
+"""
 
 
 def _stream_to_read(view: SlotView, key: bytes) -> EntryStream:
@@ -140,7 +142,7 @@ def _xdel(view: SlotView, key: bytes, given_ids: list[bytes]) -> Steps:
 
 
 def _xsetid(view: SlotView, key: bytes, last_id: bytes, options: ArgumentReader) -> object:
-    """Runs XSETID, which sets a stream's last id, and optionally the two other numbers that XINFO STREAM shows."""
+    """Runs XSETID, which sets a stream's last id, and optionally its count of added entries and highest deleted id."""
     added, deleted_id = -1, ZERO_ID
     while options.left():
         if options.accept(b"ENTRIESADDED"):
@@ -242,7 +244,7 @@ def _xread_waits(options: ArgumentReader) -> Wait | None:
 
 
 def _xinfo_stream(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
-    """Runs XINFO STREAM. The sizes of Redis' radix tree are those that blocks of 100 entries would have."""
+    """Runs XINFO STREAM. There is no radix tree here, so its reported size assumes one node per 100 entries."""
     stream, full = _existing_stream(view, key), options.accept(b"FULL")
     count = options.integer() if full and options.left() == 2 and options.accept(b"COUNT") else -1
     if options.left():

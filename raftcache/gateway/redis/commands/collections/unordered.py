@@ -148,7 +148,9 @@ def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bo
 
 
 def read_random_count(options: ArgumentReader, flag: bytes) -> tuple[int, bool]:
-    """Returns the count of HRANDFIELD or ZRANDMEMBER, and whether `flag` asks for values. Raises: `CommandError`."""
+    """Returns the count of HRANDFIELD or ZRANDMEMBER, and whether the option `flag`, such as WITHVALUES, follows it.
+    Raises: `CommandError`.
+    """
     count, with_values = parse_negatable(options.take()), options.accept(flag)
     options.finish()
     if with_values and abs(count) > INTEGER_MAX // 2:

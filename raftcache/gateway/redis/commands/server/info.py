@@ -80,9 +80,11 @@ class InfoCommand:
     def __init__(self) -> None:
         self._run_id = secrets.token_hex(20)
         self._removals = _RemovalTotals()
-        """The totals of the standalone port. The cluster port has none, because the shards that it counts change."""
+        """The totals of expired and evicted keys that INFO reports on the standalone port. The cluster port keeps no
+        totals, because it counts only this node's own shards, which change.
+        """
         self._peak_bytes: dict[str, int] = {}
-        """The highest `used_memory` that was reported, by `RedisClient.mode`."""
+        """The highest `used_memory` that INFO has reported on each kind of port: `standalone` or `cluster`."""
 
     def command(self) -> RedisCommand[RedisClient]:
         """Returns the definition of INFO for the table of Redis commands."""
@@ -110,7 +112,7 @@ class InfoCommand:
         return DeferredReply(lambda done: start_fanout(client, count, timeout_ms, partial(on_counted, done)))
 
     def _reply(self, client: RedisClient, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
-        """Builds the `wanted` sections. `counts` is by database, or None if the shards have not supplied it."""
+        """Builds the `wanted` sections. `counts` has the key counts by database, or is None if they were not fetched."""
         env, times = client.env, os.times()
         clients = visible_clients(client) if "clients" in wanted else []
         sections: dict[str, InfoFields] = {
@@ -229,7 +231,7 @@ def visible_memory_limit(client: RedisClient) -> tuple[int, str]:
 
 
 def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> FanoutRounds:
-    """Fills `counts` for every existing database that the client may see, in one round per database."""
+    """Stores in `counts` the key counts of each existing database that the client may see, one database at a time."""
     counts.clear()
     for database, namespace in list(client.services.databases.existing().items()):
         readable = client.access.permissions.in_namespace(namespace_of_database(database)).readable

@@ -28,7 +28,7 @@ _HELP: Final = (
 
 
 def _visible_entries(client: RedisClient) -> list[SlowCommand]:
-    """Returns the entries of the slow log that `client` may know of, newest first."""
+    """Returns the slow log, newest first. Without the privilege `monitor`, `client` sees only its user's entries."""
     entries, access = client.env.slow_log.entries, client.access
     if access.may_monitor():
         return list(entries)

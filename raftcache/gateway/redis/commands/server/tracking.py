@@ -10,7 +10,7 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError,
 from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirect
 
 PREFIXES_MAX: Final = 128
-"""The most prefixes of one client. Each changed key is compared with all of them, which then takes about 1 us."""
+"""The most key prefixes that one client may track. Each changed key is compared with all of them, in about 1 us."""
 PREFIXES_BYTES_MAX: Final = 16 << 10
 """The most bytes of all prefixes of one client. It is small because no other limit counts their memory."""
 

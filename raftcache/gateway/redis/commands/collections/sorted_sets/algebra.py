@@ -35,7 +35,7 @@ READ_COST_BYTES: Final = 384
 of the pages, it lets a command read about 1.5 million members.
 """
 LOOKUP_COST_BYTES: Final = 6144
-"""The work, in the same unit, of looking up one member in an input set, which may decode a whole page."""
+"""The work, in bytes for `CostMeter.count_scan`, of looking up one member in a set, which may decode a whole page."""
 
 _LIMITED_BLOCK_MIN: Final = 256
 """The number of members in the first block that ZINTERCARD with a LIMIT tests against the other inputs. Each further
@@ -180,7 +180,9 @@ class _SortedSetCombination:
         self._view.meter.count_read(size)
 
     def _filter(self, scores: Scores) -> Generator[None, None, Scores]:
-        """Returns the intersection or difference of `scores`, from the first input, and the other inputs."""
+        """Intersects `scores`, which are members of the first input, with the other inputs, or subtracts those inputs.
+        Returns the remaining members.
+        """
         subtracts = self._operator is _SetOperator.DIFF
         for other in self._inputs[1:]:
             if not scores or not other.members.length():
@@ -273,7 +275,7 @@ def _chunks_of(pairs: Iterator[tuple[float, bytes]]) -> Iterator[ScoredChunk]:
 
 
 def _read_inputs(reader: ArgumentReader) -> list[bytes]:
-    """Reads `numkeys` and so many keys. Raises: `CommandError`."""
+    """Reads the number of input keys, and then those keys. Raises: `CommandError`."""
     count = reader.integer()
     if count < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{reader.name}' command")

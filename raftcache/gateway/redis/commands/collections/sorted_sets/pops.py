@@ -54,7 +54,7 @@ def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> Steps
 
 
 def _bzmpop(view: SlotView, timeout: bytes, keys: list[bytes], lowest: bool, count: int) -> Steps:
-    """Runs one attempt of BZMPOP. Redis checks its timeout last."""
+    """Runs BZMPOP once, without waiting. As in Redis, `timeout` is validated after the other arguments."""
     parse_timeout_seconds(timeout)
     return _zmpop(view, keys, lowest, count)
 

@@ -262,7 +262,7 @@ def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisCl
 
 
 def _range(parse: Callable[[bytes, bytes], RankFinder]) -> Syntax[RankFinder]:
-    """Declares the two ends of a range."""
+    """Returns the syntax of the two arguments that bound a range, which `parse` converts."""
     return several(2, lambda reader: parse(reader.take(), reader.take()))
 
 
