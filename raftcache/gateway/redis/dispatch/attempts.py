@@ -19,7 +19,7 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.request import Request
 
 CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
-"""The time between two checks of the attempts: one Raft tick."""
+"""The time between two checks for requests whose leader has changed or is silent: one Raft tick."""
 SILENCE_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
 """How long a leader may respond to nothing before the attempts to it are abandoned: about an election timeout. It is
 counted in checks, so a pause of this node itself does not count as silence.
@@ -46,7 +46,7 @@ class Attempt:
 
 
 class AttemptTracker:
-    """Tracks this node's attempts, and abandons those whose leader has changed or is silent."""
+    """Tracks this node's requests in flight (attempts), and abandons those whose leader has changed or is silent."""
 
     def __init__(self, env: RedisEnv, on_call_lost: Callable[[Attempt], None]) -> None:
         """`on_call_lost` gets each abandoned `LeaderCall`. An abandoned operation has its deadline expired instead, so
@@ -77,7 +77,7 @@ class AttemptTracker:
         return attempt
 
     def end(self, attempt: Attempt, *, responded: bool) -> bool:
-        """Stops tracking `attempt`, and returns False if it had ended. `responded` says that the leader is alive."""
+        """Stops tracking `attempt`, and returns whether it was tracked. `responded` says that its leader is alive."""
         if responded:
             self._responsive.add(attempt.leader)
         attempt.request = None

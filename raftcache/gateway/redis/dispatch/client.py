@@ -83,8 +83,11 @@ class _SingleKeyRequest(SlotRequest):
 
 
 class RedisClient(ClientState):
-    """The server's side of one Redis client. It validates each command, queues it in a transaction, runs it on this
+    """The server's side of one Redis client. It validates each command, and queues it in a transaction, runs it on this
     node or sends it to the leaders of its slots.
+
+    A command that blocks or runs on this node is exclusive: it waits for the earlier commands, and later ones wait for
+    it.
     """
 
     def __init__(

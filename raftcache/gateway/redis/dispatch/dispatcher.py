@@ -65,7 +65,9 @@ thousands of slots can wait for minutes.
 
 
 class Dispatcher(SenderContext):
-    """Routes, numbers and retries the slot requests of all Redis connections of a node."""
+    """Routes and retries the `SlotRequest`s of all Redis connections of a node, and gives each write a sequence number
+    of a session. An attempt is one sending of a request. A write is in doubt if a failed attempt may have taken effect.
+    """
 
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         super().__init__(services, tracker)
@@ -236,7 +238,7 @@ class Dispatcher(SenderContext):
         self._begin_attempt(slot_request, slot_request.shard, request).sender = sender
 
     def _begin_attempt(self, owner: object, shard: ShardId, request: Request) -> Attempt:
-        """Queues `request` for the node, and returns the attempt that tracks it, which becomes its token."""
+        """Queues `request` for the node. Returns the attempt that tracks it, which is also stored in `request.token`."""
         attempt = self._attempts.begin(owner, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
         self._requests.append(request)
@@ -260,7 +262,7 @@ class Dispatcher(SenderContext):
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Implements `ReplySink`: passes each reply to its sender, or to the write queue that opens a session."""
+        """Passes each of the node's replies to its request's `Sender`, or to the write queue that asked for a session."""
         for reply in replies:
             attempt: Attempt = reply.token
             owner, sender = attempt.owner, attempt.sender
@@ -387,8 +389,8 @@ class Dispatcher(SenderContext):
 def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     """Addresses a request to the namespace with this number, which now stores its database.
 
-    Raises: `DatabaseKindChanged` if the request was made for the other kind of database, and is more than
-    one command on one slot. It might lack the atomicity that it was promised.
+    Raises: `DatabaseKindChanged` if the database has changed between pinned and sharded, because the request might no
+    longer be atomic. A single command on one slot is exempt.
     """
     pinned = is_pinned(namespace)
     if pinned == (slot_request.slot == WHOLE_DATABASE):

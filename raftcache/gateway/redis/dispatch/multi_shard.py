@@ -25,14 +25,16 @@ FanoutRounds = Rounds[object]
 
 
 def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
-    """Returns the deferred reply of the command whose generator `begin` creates."""
+    """Returns the deferred reply of a command on many shards. `begin` creates the generator of its requests."""
     return DeferredReply(partial(start_fanout, client, begin, client.env.settings.deadline_ms))
 
 
 def start_fanout(
     client: RedisClient, begin: Callable[[], FanoutRounds], timeout_ms: int, done: Callable[[object], None]
 ) -> None:
-    """Runs the rounds that `begin` creates, each within `timeout_ms`. `done` gets the reply or error."""
+    """Runs a command on many shards. `begin` creates a generator that yields rounds of requests, each of which may take
+    `timeout_ms`. `done` gets the reply or error.
+    """
 
     def rounds() -> FanoutRounds:
         client.env.node.require_engine()
@@ -45,7 +47,9 @@ def start_fanout(
 
 
 def fan_out_with_known_slots(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
-    """Does what `fan_out` does, for a command whose replies cluster clients add up over all masters."""
+    """Returns the deferred reply of a command such as DBSIZE, which cluster clients add up over all masters. Unlike
+    `fan_out`, it refuses a client whose map of slots may be out of date.
+    """
 
     def checked() -> FanoutRounds:
         require_known_slots(client)
@@ -102,7 +106,9 @@ def is_transient(error: RaftCacheError) -> bool:
 
 
 class _RetryTransient:
-    """The `FanoutPolicy` of a Redis command, whose client does not retry by itself. It stops at a disconnect."""
+    """Retries the transient errors of a Redis command on many shards, because Redis clients do not retry by themselves.
+    It stops when the client disconnects.
+    """
 
     def __init__(self, client: RedisClient, timeout_ms: int, done: Callable[[object], None]) -> None:
         self._client = client

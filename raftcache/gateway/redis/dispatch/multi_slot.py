@@ -24,7 +24,7 @@ SLOT_OVERHEAD_BYTES: Final = 512
 PIECE_OVERHEAD_BYTES: Final = 128
 """The memory that is counted for each command of a multi-slot request, or for each key of a command that is split."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
-"""Larger replies are put together within the time budget of the `Pacer`."""
+"""The most bytes of replies that are joined in one step. More are joined within the time budget of the `Pacer`."""
 DELETED_IN_ONE_STEP_MAX: Final = 16
 """A request that only deletes more keys than this from a pinned database is sent as a `DeleteKeys`, which is not limited
 by the number of keys or the size of their values. Fewer keys always fit into a transaction.
@@ -169,7 +169,7 @@ class MultiSlotRequest:
         self._count_part()
 
     def _repeat_by_key(self, refused: _SlotPart) -> None:
-        """Sends a read again one key after the other, because a conversion has changed their slots."""
+        """Sends the `refused` read again key by key, because its database has changed between pinned and sharded."""
         parts: list[SlotRequest] = []
         for position, arguments in enumerate(refused.commands):
             part = _SlotPart(self, self._client, self._queues, refused.slot)

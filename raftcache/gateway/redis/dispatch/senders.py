@@ -107,7 +107,9 @@ class FastPathSender(Sender):
 
 
 class _PutManySender(Sender):
-    """Sends plain puts with the same TTL and namespace as one `PutMany`. They have consecutive sequence numbers."""
+    """Sends plain puts, which have no option but a TTL, as one `PutMany`. They have the same TTL and namespace, and
+    consecutive sequence numbers.
+    """
 
     def __init__(self) -> None:
         self._puts = PutMany([], [], 0, 0)
@@ -148,8 +150,8 @@ class _PutManySender(Sender):
 
 
 class GroupedPuts(_PutManySender):
-    """Sends the puts of several requests that leave a write queue together. It lasts for one attempt, which has the
-    deadline and the stamp of the first request. Each request keeps its own sender for retries.
+    """Sends the puts of several requests as one `PutMany`, with the deadline and the session stamp of the first. The
+    group is sent only once: each request keeps its own sender for retries.
     """
 
     def __init__(self) -> None:
@@ -180,7 +182,9 @@ class GroupedPuts(_PutManySender):
 
 
 class MergedPuts(_PutManySender):
-    """Sends a merged request whose `parts` are all plain puts. It is retried as a whole, which keeps their order."""
+    """Sends one client's consecutive plain puts, the `parts`, as one `PutMany`. They are retried together, which keeps
+    their order.
+    """
 
     def __init__(self, parts: list[SlotRequest]) -> None:
         super().__init__()
@@ -213,14 +217,14 @@ class MergedPuts(_PutManySender):
 
 
 class MergedReads(Sender):
-    """Sends the `parts` of a merged request as fast-path reads, all at once, so that a follower can serve them. If one
-    fails, or their revisions show that they were served out of order, the request falls back.
+    """Sends one client's consecutive reads, the `parts`, all at once on the fast path, so that a follower can serve
+    them. If one fails, or their revisions show that they were served out of order, they are repeated as a leader call.
     """
 
     def __init__(self, parts: list[SlotRequest]) -> None:
         self._parts = parts
         self._tokens: list[object] = []
-        """The token of each read in flight, in the order of the parts."""
+        """The `Request.token` that identifies the reply of each read in flight, in the order of the parts."""
         self._results: dict[object, object] = {}
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
@@ -355,7 +359,7 @@ LEADER_CALL_SENDER: Final[Sender] = LeaderCallSender([])
 
 
 def use_fast_path(request: SlotRequest, fast_path: FastPath | None) -> None:
-    """Lets `request` take the fast path of its only command, or travel as a leader call if that is None."""
+    """Makes `request` use `fast_path` for its only command, or a leader call if `fast_path` is None."""
     request.fast_path = fast_path
     request.sender = LEADER_CALL_SENDER if fast_path is None else _FAST_PATH_SENDER
 
@@ -383,7 +387,9 @@ def _fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation |
 
 
 def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
-    """Returns the operation for a part of a merged request. An invalid command has none, so that the leader replies."""
+    """Returns the fast-path operation for one of several merged requests, or None if it has none. An invalid command
+    gets None too, so that the leader reports its error.
+    """
     try:
         return _fast_path_operation(part, namespace)
     except CommandError:
@@ -396,7 +402,7 @@ def _plain_put(operation: KeyOperation | None) -> Put | None:
 
 
 def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) -> None:
-    """Sets `size` and `small_reply` of a write that travels as `operation`."""
+    """Records in a write `request` the size of its `operation`, and whether its reply is always small."""
     request.size = operation.request_bytes()
     request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
 

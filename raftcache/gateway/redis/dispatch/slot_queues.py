@@ -56,7 +56,7 @@ class _MergedRequest(SlotRequest):
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Requeues the parts to run one by one after a refusal without effect. Otherwise each of them fails."""
+        """Passes `error` to each merged request or, after a refusal without effect, requeues them to run one by one."""
         if error.definite and not isinstance(error, DeadlineExpired):
             self.owner.requeue_unmerged(self._parts)
             return

@@ -34,7 +34,7 @@ class GatewaySession:
         """The sequence numbers above `first_unacked` that have been released."""
 
     def assign_sequence(self, request: "SlotRequest") -> None:
-        """Gives a write the next sequence number, and counts its bytes as in flight. Merged puts take one each."""
+        """Gives a write the next sequence number, or one for each of its puts, and counts its bytes as in flight."""
         request.session, request.sequence = self, self.next_sequence
         self.next_sequence += request.sender.sequence_count()
         self.in_flight_bytes += request.size
@@ -55,7 +55,7 @@ class GatewaySession:
 
 
 class RequestOwner:
-    """The side of a connection's `SlotQueues` that the dispatcher uses.
+    """The interface through which the dispatcher calls the per-slot request queues of a connection (`SlotQueues`).
 
     It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
     """
@@ -76,7 +76,8 @@ class RequestOwner:
 
 
 class SlotRequest:
-    """Commands of one client on one slot that take effect atomically, with the state of their delivery.
+    """Commands of one client on one slot that take effect atomically, with the state of their delivery. An attempt is
+    one sending of the request. A write is in doubt if a failed attempt may have taken effect.
 
     Subclasses define where the replies go. The client's namespace and protocol do not change while it is in flight.
     """
@@ -102,7 +103,9 @@ class SlotRequest:
         """How to run the request as one operation. Only a request with a single command can have this."""
         self.writes = writes
         self.keys: list[bytes] | None = None
-        """The keys, if the request is a single command. It may go on after a conversion if they still share a slot."""
+        """The keys if the request is a single command, and otherwise None. If its database changes between pinned and
+        sharded, the request continues only if these still share a slot.
+        """
         self.unmergeable = False
         """Whether the request must be sent by itself, and not merged with other requests for its slot."""
         self.timed_out = False
@@ -112,7 +115,9 @@ class SlotRequest:
         self.begun_ns = 0
         self.namespace = 0
         self.namespaces_epoch = 0
-        """The epoch of the list of namespaces in which `namespace` was looked up. A write in doubt keeps both."""
+        """The epoch of the list of namespaces in which `namespace` was looked up. Neither changes while the write is in
+        doubt.
+        """
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
         self.shard = ShardId(-1)
@@ -150,8 +155,8 @@ class SlotRequest:
         return False
 
     def is_blocking(self) -> bool:
-        """Returns whether the request is an attempt of a blocking command such as BLPOP. It is then repeated only while
-        it is in doubt, but beyond its deadline, until it `is_withdrawn`.
+        """Returns whether the request runs a blocking command such as BLPOP. Such a request is retried only while it is
+        in doubt. Those retries ignore its deadline, and stop when it `is_withdrawn`.
         """
         return False
 
@@ -160,7 +165,7 @@ class SlotRequest:
         return False
 
     def on_wait_hint(self, wait_hint: list[bytes]) -> None:
-        """Receives `LeaderResult.wait_hint` before the replies, if a read such as XREAD has found nothing."""
+        """Receives what is needed to repeat a read such as XREAD that has found nothing. It precedes `succeed`."""
 
     def succeed(self, replies: list[bytes]) -> None:
         """Receives the encoded reply of each of the request's commands, in order."""
@@ -172,7 +177,7 @@ class SlotRequest:
 
 
 class Sender:
-    """One way in which a slot request travels to its shard. The module `senders` has them all."""
+    """One way of sending a `SlotRequest` to its shard, such as a fast path or a leader call. See the module `senders`."""
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         """Translates the commands for `request.namespace`, and sets `size` and `small_reply` of a write. Returns False
@@ -197,7 +202,7 @@ class Sender:
         raise NotImplementedError
 
     def on_reply(self, context: "SenderContext", request: SlotRequest, reply: Reply) -> None:
-        """Reads the reply to what it has passed to `SenderContext.submit`, and reports the outcome to `context`."""
+        """Handles the node's reply to an operation that `send` has submitted, and reports the outcome to `context`."""
         raise NotImplementedError
 
     def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
@@ -205,14 +210,16 @@ class Sender:
         return isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound))
 
     def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
-        """May give another sender to a request that has failed without effect. Returns whether that avoids `error`, so
-        that the request must be sent again at once.
+        """Handles an `error` that had no effect, and may switch `request` to another sender. Returns True if the new
+        sender avoids the error, so that the request must be sent again at once.
         """
         return False
 
 
 class SenderContext:
-    """The side of the `Dispatcher` that senders use. It is a base class for the same reason as `RequestOwner`."""
+    """The interface through which a `Sender` calls the `Dispatcher`. It is a base class and not a `Protocol`, because
+    compiled code calls the methods of a class directly.
+    """
 
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         self.services = services
@@ -226,7 +233,9 @@ class SenderContext:
         raise NotImplementedError
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
-        """Sets the token of `request`, and queues it for the node. Its reply goes to `sender`."""
+        """Queues `request`, an operation for `slot_request`, for the node, and sets its token so that the reply goes to
+        `sender`.
+        """
         raise NotImplementedError
 
     def call_leader(self, slot_request: SlotRequest, call: LeaderCall) -> None:

@@ -20,7 +20,7 @@ from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRe
 from raftcache.ids import ShardId
 
 SMALL_REPLY_BYTES_MAX: Final = 64
-"""The largest value with which a reply counts as small. Any integer fits."""
+"""The most bytes of a value in a write's reply that still counts as small. Any integer fits."""
 IN_FLIGHT_BYTES_MAX: Final = 4 << 20
 """No further write leaves a queue that has this many bytes in flight, which is enough for several full log entries. The
 other writes wait in the queue, where they can still be refused without effect.
