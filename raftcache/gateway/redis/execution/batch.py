@@ -35,7 +35,7 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import TimeBudget
 
 BATCH_CALLS_MAX: Final = 256
-"""The most calls in one batch. Each replica caches their replies in one step, which takes about a millisecond."""
+"""The most leader calls that commit together. Each replica caches their replies in one step of about 1 ms."""
 BATCH_BYTES: Final = 1 << 20
 """A batch starts no further call once its finished calls hold this much memory, which is a quarter of the default
 `limits.transaction_bytes_max`.
@@ -151,8 +151,9 @@ class CallBatch:
         """Returns the operation that must succeed before the responses of the finished calls are valid, or None if they
         are valid already.
 
-        That is a commit if they have changed something, are a retry or hold a latch. Otherwise it is a linearizable
-        read that compares their keys, unless they have read none, or have read one state that is known to be fresh.
+        That is a commit if the calls have changed something, are a retry, or delay other writes with a `Latch`.
+        Otherwise it is a linearizable read which checks that their keys are unchanged. That read is needless if they
+        have read no key, or one state that is known to be fresh.
         """
         changes = view.changes()
         needs_stamps = bool(view.changed) or self.finished[0].call.is_retry
@@ -165,7 +166,8 @@ class CallBatch:
     def commit_of(
         self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool, key_set: bytes = b""
     ) -> OptimisticCommit:
-        """Returns the commit of `changes`, on the conditions `seen` and `key_set` that `BatchView` describes.
+        """Returns the commit of `changes`. It succeeds only if each key in `seen` still has its version tag. `key_set`
+        adds a condition on which keys exist, as in `BatchView.key_set`.
 
         With `stamped`, it also carries the session stamp and the response of each finished call. If no change adds
         data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.

@@ -92,7 +92,7 @@ class RequiredRight(Enum):
 @dataclass(slots=True)
 class FastPath:
     """The fast path of a command: its translation into one operation, such as `Put`, and of the result into the reply.
-    It has the same effect as `run`, and is used when the command is alone in its request.
+    It has the same effect as `RedisCommand.run`, and is used when the command is alone in its request.
     """
 
     parser: CommandParser
@@ -101,7 +101,7 @@ class FastPath:
     """Builds the Redis reply from the operation and its result."""
 
     def operation(self, arguments: list[bytes]) -> KeyOperation | None:
-        """Returns the operation, or None if these arguments need the general path. Raises: `CommandError`."""
+        """Returns the operation, or None if these arguments need a leader call. Raises: `CommandError`."""
         return self.parser.call(self.build, arguments)
 
 
@@ -200,7 +200,7 @@ class RedisCommand(Generic[AnyClient]):
         self.key_positions: tuple[int, int, int] = self.parser.key_positions
         declares_keys = self.key_positions[0] > 0 or self.parser.key_count_at > 0
         self.has_movable_keys: bool = find_keys is not None or self.parser.key_count_at > 0
-        """Whether `key_positions` do not tell all keys."""
+        """Whether the positions of the keys depend on the arguments, as in EVAL and XREAD."""
         self.needs: RequiredRight = needs or (RequiredRight.KEYS if declares_keys else RequiredRight.ADMIN)
         self.key_access: list[int] = [_KEY_ACCESS[each] for each in (access or ("rw" if self.writes else "r")).split()]
         """What the command does to each of its keys in order, as the bits `READ` and `WRITE`. The last entry holds for
@@ -219,7 +219,7 @@ class RedisCommand(Generic[AnyClient]):
         )
         self.multi_slot = multi_slot
         self._check: Callable[..., None] | None = check
-        """Does what `Syntax.checked` does, for a limit that depends on several arguments."""
+        """Raises `InvalidRequest` if the command exceeds a limit that depends on several arguments."""
         self._find_keys: Callable[..., list[bytes]] | None = find_keys
         """Returns the keys of a command whose syntax does not declare them, such as XREAD."""
         self.rewrite: Callable[..., list[bytes]] | None = rewrite
@@ -253,17 +253,17 @@ class RedisCommand(Generic[AnyClient]):
         return self.parser.keys(arguments) if self._find_keys is None else self.parser.call(self._find_keys, arguments)
 
     def reads_its_keys(self, arguments: list[bytes]) -> bool:
-        """Returns whether `reads_if` says that a write-only command reads its keys too, as SET does with GET."""
+        """Returns whether these arguments make a write-only command read its keys too, as SET's option GET does."""
         return self._holds(self._reads_if, arguments)
 
     def reads_any_key(self, arguments: list[bytes]) -> bool:
-        """Returns whether `reads_any_key_if` says that the command reads keys which it does not name, as SORT does with
-        a pattern. The user must then be allowed to read all keys.
+        """Returns whether these arguments make the command read keys that it does not name, as a pattern of SORT does.
+        The user must then be allowed to read all keys.
         """
         return self._holds(self._reads_any_key_if, arguments)
 
     def _holds(self, condition: Callable[..., bool] | None, arguments: list[bytes]) -> bool:
-        """Returns whether there is a `condition` that the arguments meet. Invalid ones do, to be on the safe side."""
+        """Returns whether `condition` is given and true for `arguments`. To be safe, invalid arguments meet it."""
         try:
             return condition is not None and self.parser.call(condition, arguments)
         except CommandError:

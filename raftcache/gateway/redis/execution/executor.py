@@ -65,19 +65,24 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
-"""After this many conflicts a batch is given up, so that the next calls of the slot can run."""
+"""How often other writes may change the keys that a batch of leader calls has read before the batch fails, so that the
+next calls of the slot can run.
+"""
 TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
 LATCH_NS: Final[int] = 1250 * NS_PER_MS
-"""The longest time for which a batch's latch delays other writes: enough for a log entry, a full batch and the default
-`redis.script_cpu_ms`.
+"""The longest time for which a batch that runs again after a conflict delays other writes to its keys. It is enough for
+a log entry, a full batch and the default `redis.script_cpu_ms`.
 """
 
 
 class LeaderExecutor:
-    """Runs the leader calls for the shards that this node leads."""
+    """Runs the leader calls for the shards that this node leads. A batch is the calls of one slot that commit together.
+    It has a conflict if another write changes a key that it has read. It then runs again with a latch, which delays
+    such writes.
+    """
 
     def __init__(
         self,
@@ -149,7 +154,7 @@ class LeaderExecutor:
             self._gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Implements `ReplySink`. The batches continue in the next event-loop iteration."""
+        """Gives each of the node's replies to its batch, which continues in the next event-loop iteration."""
         for reply in replies:
             batch: CallBatch = reply.token
             batch.reply = reply

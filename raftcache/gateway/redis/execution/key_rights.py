@@ -48,7 +48,9 @@ class KeyRights:
         return ""
 
     def forbidden_on_channel(self, channel: bytes) -> str:
-        """Returns "" if the user may publish to `channel`, or else the missing right as `forbidden_on_keys` does."""
+        """Returns "" if the user may publish to `channel`, or else words that complete "user NAME may not ..." in an
+        error.
+        """
         if channel.startswith(KEYSPACE_PREFIX):
             return "publish to the channels of keyspace events, which no user may"
         return "" if self.publishable.contains(channel) else "publish to this channel"

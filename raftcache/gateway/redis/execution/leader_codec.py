@@ -32,7 +32,9 @@ def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
 
 
 def encoded_command_bytes(arguments: list[bytes]) -> int:
-    """Returns the bytes that a command counts for in a call. A length counts for 4, and takes 5 only from 64 KiB on."""
+    """Estimates the encoded bytes of a command in a leader call. It counts 4 bytes for each length prefix, although an
+    argument of 64 KiB or more needs 5.
+    """
     return 4 + 4 * len(arguments) + sum(len(argument) for argument in arguments)
 
 

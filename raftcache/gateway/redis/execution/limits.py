@@ -119,7 +119,9 @@ class CostMeter:
             )
 
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
-        """Counts the size of a reply, and only then encodes it. A reply that only a script sees is not `kept`."""
+        """Counts the size of a reply, and only then encodes it. `kept` is False for a reply that only a script sees,
+        whose memory is not counted.
+        """
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.limits.batch_reply_bytes_max)
         self._count_work(size)
@@ -168,8 +170,8 @@ class RedisReplyLimit:
         self._size = 0
 
     def fit(self, part: bytes, *, wrote: bool) -> bytes:
-        """Counts and returns the encoded `part`, or returns an encoded error if it is not short and does not fit. If
-        its command `wrote`, the error does not claim that nothing happened.
+        """Counts and returns the encoded `part`, or an encoded error if it does not fit. A short part always fits.
+        `wrote` says that its command may have written, so that the error must report an unknown outcome.
         """
         if len(part) <= SHORT_REPLY_BYTES_MAX:
             return part

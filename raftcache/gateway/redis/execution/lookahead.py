@@ -49,9 +49,9 @@ class Lookahead:
         self._calls = deque(calls)
 
     def commands_from(self, call: LeaderCall, position: int, most: int) -> list[tuple[list[bytes], int]]:
-        """Returns up to `most` commands of the batch in order, beginning with the one at `position` in `call`. Each is
-        paired with the RESP version of its client. They end before the first call of another user. No earlier call may
-        be passed afterwards.
+        """Returns up to `most` commands of the batch, from the one at `position` in `call` on, each with its client's
+        RESP version. It stops at the first call of another user. The calls before `call` are forgotten, and must not be
+        passed later.
         """
         while self._calls[0] is not call:
             self._calls.popleft()

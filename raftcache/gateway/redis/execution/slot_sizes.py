@@ -25,7 +25,7 @@ class SlotSizes:
         self._keyless_bytes = CALL_HEAD_BYTES
         """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any."""
         self._key_bytes: dict[bytes, int] = {}
-        """The bytes that were counted for each key's place in the commit, where a key appears only once."""
+        """The bytes that each key is estimated to take in the commit, which holds it once however often it is used."""
         self._keys: dict[Slot, int] = {}
         """The number of distinct keys in each slot."""
         self._arguments: dict[Slot, int] = {}

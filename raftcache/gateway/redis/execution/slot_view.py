@@ -141,7 +141,9 @@ class BatchView:
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
     def prepare_changes(self) -> Generator[None, None, None]:
-        """Encodes changed leaves in steps, so that `changes` has little left to do. No call may run afterwards."""
+        """Encodes the changed leaf pages of collections in steps, so that `changes` has little left to do. No call may
+        run afterwards.
+        """
         for key, item in self.changed.items():
             if item is not None and item.collection is not None and key in self.written:
                 yield from item.collection.encode_leaves()
@@ -210,7 +212,7 @@ class SlotView:
         self._has_added = False
         """Whether a command that `may_add` has changed a collection, even if the collection has not grown."""
         self.wait_hint: list[bytes] = []
-        """The `LeaderResult.wait_hint` that `wait_for_writes` has set."""
+        """What is needed to repeat a blocking read that has found nothing, as in `LeaderResult.wait_hint`."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The keys that this call was the first of its batch to read from the shard; None stands for an absent key."""
@@ -248,7 +250,9 @@ class SlotView:
         return item
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
-        """Returns this call's fork of a collection: of `changed`, which an earlier call left, or of the stored one."""
+        """Returns this call's private version of the collection under `key`. It starts from `changed`, which an earlier
+        call of the batch has left, or from the stored collection if that is None.
+        """
         if changed is not None:
             earlier = changed.pager.source
             assert isinstance(earlier, CollectionPages), type(earlier)
@@ -328,7 +332,7 @@ class SlotView:
         return count
 
     def look_up(self, key: bytes) -> ViewEntry | None:
-        """Returns what `get` does, and counts a keyspace hit or miss for INFO."""
+        """Returns the key's value and expiry, or None if it is absent, and counts a keyspace hit or miss for INFO."""
         item = self.get(key)
         if item is None:
             self.misses += 1
@@ -337,8 +341,8 @@ class SlotView:
         return item
 
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
-        """Returns the value of `key`, or None if the key is absent. With `counted`, it uses `look_up`. Raises:
-        `CommandError` (WRONGTYPE) if the key holds a collection.
+        """Returns the value of `key`, or None if the key is absent. With `counted`, it counts a keyspace hit or miss.
+        Raises: `CommandError` (WRONGTYPE) if the key holds a collection.
         """
         item = self.look_up(key) if counted else self.get(key)
         if item is None:
@@ -348,9 +352,11 @@ class SlotView:
         return item.value
 
     def collection(self, key: bytes, value_type: ValueType, *, counted: bool = False) -> Collection:
-        """Returns the collection under `key`, or a new one if the key is absent. With `counted`, it uses `look_up`.
+        """Returns the collection under `key`, or a new one if the key is absent. With `counted`, it counts a keyspace
+        hit or miss.
 
-        A command may change it, and must then call `save` before it ends. It must raise no `CommandError` in between.
+        A command may change the collection, and must then call `save` before it ends. It must raise no `CommandError`
+        in between.
 
         Raises: `CommandError` (WRONGTYPE) if the key holds anything but a collection of `value_type`.
         """

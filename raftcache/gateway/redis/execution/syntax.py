@@ -57,7 +57,9 @@ class ArgumentReader:
         return True
 
     def accept_any(self, options: Container[bytes], operands: int = 0) -> bytes:
-        """Does what `accept` does for any of `options`. Returns the keyword that it took, or b""."""
+        """Takes and returns the next argument if it is one of `options` and at least `operands` arguments follow.
+        Otherwise it returns b"".
+        """
         option = self.peek()
         if option not in options or self._at + operands >= self._end:
             return b""
@@ -105,7 +107,7 @@ class ArgumentReader:
 
 @dataclass(slots=True)
 class _SyntaxPart:
-    """The arguments that give one parameter."""
+    """Consecutive arguments of a Redis command that are parsed into one parameter of its function."""
 
     read: Callable[[ArgumentReader], object] | None = None
     """Takes the arguments and returns the parameter. None stands for one argument that is passed as it is."""
@@ -113,7 +115,7 @@ class _SyntaxPart:
     """The number of arguments, or with `more` their least number."""
     more: bool = False
     key_step: int = 0
-    """Every so many of the arguments are keys, beginning with the first. 0 means none."""
+    """The distance between keys among the arguments, of which the first is a key. 0 means that there are no keys."""
     counts_keys: bool = False
     """Whether the first argument is the number of keys that follow it."""
     check: Callable[[bytes, LimitsSection], None] | None = None
@@ -125,7 +127,9 @@ class _SyntaxPart:
 
 
 class Syntax(Generic[*Ts]):
-    """The declared arguments of a command, which give parameters of the types `Ts`."""
+    """The declared arguments of a Redis command. Each part is parsed into one parameter of the command's function, and
+    `Ts` are their types.
+    """
 
     def __init__(self, parts: list[_SyntaxPart]) -> None:
         self.parts = parts
@@ -134,7 +138,7 @@ class Syntax(Generic[*Ts]):
         return Syntax(self.parts + following.parts)
 
     def at_least(self, count: int) -> "Syntax[*Ts]":
-        """Returns this syntax with another least number of arguments for its last part."""
+        """Returns a copy of this syntax whose last part takes at least `count` arguments."""
         return Syntax([*self.parts[:-1], replace(self.parts[-1], count=count)])
 
     def checked(self, check: Callable[[bytes, LimitsSection], None]) -> "Syntax[*Ts]":
@@ -150,7 +154,7 @@ def one(parse: Callable[[bytes], T]) -> Syntax[T]:
 
 
 def one_of(meanings: dict[bytes, T]) -> Syntax[T]:
-    """Declares one of the keywords in `meanings`, and passes its meaning."""
+    """Declares an argument that must be a keyword in `meanings`. The command's function gets the value for it."""
     return one(lambda argument: parse_keyword(argument, meanings))
 
 
@@ -173,7 +177,7 @@ def several(count: int, read: Callable[[ArgumentReader], T], *, more: bool = Fal
 
 
 def counted_keys(read: Callable[[ArgumentReader], list[bytes]]) -> Syntax[list[bytes]]:
-    """Declares the argument `numkeys` and so many keys. `read` takes both, and raises the command's own errors."""
+    """Declares a count followed by that many keys. `read` takes both, and raises the command's own errors."""
     return Syntax([_SyntaxPart(read, 2, more=True, counts_keys=True)])
 
 
@@ -199,7 +203,7 @@ def parse_integer(argument: bytes, error: str = "ERR value is not an integer or 
 
 
 def parse_keyword(argument: bytes, meanings: dict[bytes, T], error: str = SYNTAX_ERROR) -> T:
-    """Returns the meaning of a keyword. Raises: `CommandError` with the text `error` if it has none."""
+    """Returns the value of the keyword `argument` in `meanings`. Raises: `CommandError` with the text `error`."""
     word = keyword(argument)
     if word not in meanings:
         raise CommandError(error)
@@ -224,13 +228,15 @@ STRINGS: Final[Syntax[list[bytes]]] = several(1, ArgumentReader.rest, more=True)
 VALUES: Final[Syntax[list[bytes]]] = STRINGS.checked(check_value)
 
 OPTIONS: Final[Syntax[ArgumentReader]] = several(0, lambda reader: reader, more=True)
-"""The remaining arguments, which the function reads itself."""
+"""Declares all remaining arguments, which the command's function reads itself from an `ArgumentReader`."""
 NAME: Final[Syntax[str]] = several(0, lambda reader: reader.name)
 """The command's name in the table, for the texts of errors and events. It takes no argument."""
 
 
 class CommandParser:
-    """Applies a syntax to the calls of one command. They begin with its name, and must have its arity."""
+    """Parses the arguments of one Redis command by its `Syntax`. Each list of arguments must begin with the command's
+    name, and have a length that `arity` allows.
+    """
 
     def __init__(self, name: str, parts: list[_SyntaxPart]) -> None:
         self._name = name
