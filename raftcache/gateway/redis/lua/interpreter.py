@@ -47,7 +47,9 @@ class ScriptRun:
     """One run of a Lua script, as it is passed to the `LuaInterpreter`."""
 
     request: list[bytes]
-    """The first message to the Lua process, as the module describes it."""
+    """The first message to the Lua process: the source, RESP version, number of keys, keys and arguments. A source
+    alone is only compiled.
+    """
     sender: int
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
@@ -73,7 +75,7 @@ class _UserScripts:
         self.process: LuaProcess | None = None
         """The process to which the first script has been sent, or None if that script has not begun."""
         self.request: list[bytes] | None = None
-        """The request of that process whose response is not complete yet, or None."""
+        """The running script's request, such as a `redis.call`, whose response is not complete yet, or None."""
 
 
 class LuaInterpreter:

@@ -18,7 +18,7 @@ import struct
 import sys
 
 ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
-"""The kernel's AUDIT_ARCH number of each machine that there is a filter for."""
+"""The kernel's AUDIT_ARCH number of each CPU architecture for which there is a seccomp filter."""
 ALLOWED_CALLS = {
     "read": {"x86_64": 0, "aarch64": 63},
     "write": {"x86_64": 1, "aarch64": 64},

@@ -41,25 +41,27 @@ from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 
 SCRIPTS_MAX: Final = 64
-"""The most scripts of a group. A message takes no further group once it has this many, which run for about 2 ms."""
+"""The most scripts of a `ScriptGroup`. A message to the Lua process takes no further group once it has this many
+scripts, which run for about 2 ms.
+"""
 MESSAGE_BYTES: Final = 256 << 10
-"""A group takes no further script, and a message no further group, once it has this many bytes."""
+"""The size at which a `ScriptGroup` takes no further script, and a message to the Lua process no further group."""
 WAITING_BYTES_MAX: Final = 4 << 20
-"""While the groups that wait for a message have this many bytes, further scripts get ordinary runs. No other limit
-counts the memory of their values.
+"""While the unsent `ScriptGroup`s hold this many bytes, further scripts run without speculation. No other limit counts
+the memory of their values.
 """
 SCRIPT_BYTES_MAX: Final = 64 << 10
 """The most bytes of source, keys and arguments of a script that runs speculatively."""
 SCRIPT_PARTS_MAX: Final = 32
 """The most keys and arguments of a script that runs speculatively."""
 VALUE_BYTES_MAX: Final = 1024
-"""The longest value that is sent to the Lua process. A script that declares a longer one gets an ordinary run."""
+"""The longest value that is sent to the Lua process. A script whose key holds a longer one runs without speculation."""
 BACKOFF_RUNS: Final = 16
 """How many ordinary runs a script gets after a speculative one was given up. So a script that always needs other
 commands wastes few round trips, and one that rarely does is soon tried again.
 """
 BACKOFFS_MAX: Final = 1024
-"""The most scripts whose backoff is remembered. Beyond that, all are forgotten."""
+"""The most scripts for which a failed speculative run is remembered. Beyond that, all are forgotten."""
 
 _SENDER: Final = -1
 """The connection number that all speculative runs use in the interpreter's queue, where connections take turns."""
@@ -105,7 +107,9 @@ OnTranscripts = Callable[[list[Transcript]], None]
 
 
 class Speculator:
-    """Sends groups of scripts to the Lua processes, and backs off from scripts whose speculative runs fail."""
+    """Sends groups of scripts to the Lua processes for speculative runs, in which the replies to their commands are
+    predicted. If such a run fails, the script gets a backoff: a number of ordinary runs, without prediction.
+    """
 
     def __init__(self, interpreter: LuaInterpreter, schedule: Callable[[], None]) -> None:
         """The speculator calls `schedule` when it has work, and the owner must then call `flush`."""
