@@ -98,8 +98,9 @@ def _elements(glob: bytes) -> list[bytes]:
 
 @lru_cache(maxsize=16)
 def _automaton(glob: bytes) -> tuple[list[int], int, int]:
-    """Compiles a glob pattern for `_shift_and`. Bit n of a set of states says that n elements other than stars have
-    matched. It returns the states that each byte may enter, the states that a star keeps, and the final state.
+    """Compiles a glob pattern into an automaton whose sets of states are bit masks. Bit n says that n elements other
+    than stars have matched. Returns the states that each byte value may enter, the states on which a star loops, and
+    the final state.
     """
     states: dict[bytes, int] = {}
     last = 1

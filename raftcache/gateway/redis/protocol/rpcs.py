@@ -13,7 +13,9 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.rpc.declaration import MessageCodec, Rpc
 
 LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
-"""Runs commands at their slot's leader, by the client's deadline. `execution.leader_codec` makes the bytes."""
+"""Runs commands at their slot's leader, by the client's deadline. It carries an encoded `LeaderCall`, and returns an
+encoded `LeaderResult`.
+"""
 
 KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes]])
 """The user and namespace of a leader call's `KeyRights`, and its readable, writable and publishable prefixes."""
@@ -53,7 +55,9 @@ POLL_TOPOLOGY: Final = Rpc(135, None, TopologyReport, timeout_ms=500)
 
 
 class SubscriberLeaseRequest(Struct, array_like=True):
-    """A request to a grantor of the leases that `state.subscriber_nodes` describes."""
+    """A request to renew or list the leases that allow nodes to have pub/sub subscribers. It goes to a grantor, which
+    is the node of one of the catalog's voters.
+    """
 
     grantors: list[NodeId]
     """The grantors as the sender sees them, in order."""
@@ -61,11 +65,13 @@ class SubscriberLeaseRequest(Struct, array_like=True):
 
 
 SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
-"""Either renews the sender's lease and returns an empty list, or returns the nodes that may have a lease."""
+"""Renews the sender's lease to have pub/sub subscribers, and returns an empty list. Without `renews`, it returns the
+nodes that may have such a lease instead.
+"""
 
 PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
-"""Delivers messages to the receiver's subscribers, and returns the number of deliveries. Each is a packed list of
-kind, channel and text, as sessions store the messages of scripts.
+"""Delivers messages to the receiver's subscribers, and returns the number of deliveries. Each message is a packed list
+of kind, channel and text, the form in which sessions store the messages of scripts.
 """
 
 
@@ -84,8 +90,12 @@ class SubscriberQuery(Struct, array_like=True):
 
 
 SUBSCRIBER_PAGE: Final = MessageCodec(dict[bytes, int], None)
-"""Encodes the numbers of subscribers of a few names. Coding all names in one step would stall the event loop."""
+"""Encodes a map from a few channels or patterns to their numbers of subscribers. Encoding all in one step would stall
+the event loop.
+"""
 SubscriberPages = list[bytes] | None
 
 COUNT_SUBSCRIBERS: Final = Rpc(138, SubscriberQuery, SubscriberPages, timeout_ms=4500, request_bytes_max=None)
-"""Returns the receiver's counts as `SUBSCRIBER_PAGE`s, or None if the names would not fit into a reply."""
+"""Returns the receiver's numbers of subscribers by channel or pattern, as encoded `SUBSCRIBER_PAGE`s. It returns None
+if the names would not fit into a reply.
+"""
