@@ -149,8 +149,8 @@ class ClientAccess:
         )
 
     def _check_credentials(self, login: Login, deadline_ns: int) -> None:
-        """Has the credentials `login` of the waiting AUTH or HELLO checked, if there still is one. A node that has yet
-        to get the cluster's users waits for them until `deadline_ns`, because Redis clients do not retry a sign-in.
+        """Starts checking `login` for the waiting AUTH or HELLO, if there still is one. A node that has yet to get the
+        cluster's users waits for them until `deadline_ns`, because Redis clients do not retry a sign-in.
         """
         if self._on_signed_in is None:
             return
@@ -242,8 +242,8 @@ class ClientAccess:
             self.script_user = self.permissions.user_id
 
     def require_again(self, call: CommandCall, namespace: str) -> None:
-        """Does what `require` does for a command that was admitted earlier, by the client's current rights. While its
-        password is being checked, because access control was just switched on, it keeps those that it had.
+        """Checks that the client still has the rights for `call`, which was admitted earlier. While its password is
+        being checked, because access control was just switched on, it keeps its earlier rights.
 
         Raises: `PermissionDenied`; `Unavailable` if this node's copy of the rights may be out of date.
         """
@@ -327,10 +327,11 @@ class ClientAccess:
         return subscribable.contains(name)
 
     def _may_get_events(self, name: bytes, *, is_pattern: bool) -> bool:
-        """Returns whether the keyspace channel `name`, or the literal prefix of that pattern, fits a readable key.
+        """Returns whether the keyspace channel `name` can carry events about a key that the user may read. Of a
+        pattern, only the literal prefix counts.
 
-        Subscriptions are looked up by these bytes before rights are checked. Many subscriptions to a guessed foreign name
-        would therefore slow the node measurably if the guess was right.
+        This closes a timing channel. Subscriptions are looked up by name before rights are checked, so many
+        subscriptions to another user's key would slow the node measurably if its name was guessed right.
         """
         prefix = literal_prefix(name) if is_pattern else name
         for database, namespace in enumerate(DATABASE_NAMESPACES):

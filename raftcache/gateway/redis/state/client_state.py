@@ -16,7 +16,9 @@ from raftcache.shard.request import Consistency
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
 RELEASED_AT_ONCE_MAX: Final = 4096
-"""The most withheld messages that are sent in one event-loop iteration. It is more than arrive in one."""
+"""The most pub/sub messages that are sent in one event-loop iteration after waiting for a check of the client's rights.
+It is more than can arrive in one iteration.
+"""
 WHOLE_COMMAND_BYTES_MAX: Final = 4096
 """The size above which a command's arguments are shortened for the slow log as soon as it starts, because no limit
 counts its memory once it has a reply. A smaller command is shortened only if it is logged.

@@ -98,7 +98,7 @@ class Databases:
         }
 
     def memory_limit(self, database: int | None) -> tuple[int, str]:
-        """Returns `maxmemory` (bytes, or 0) and `maxmemory-policy` of `database`. None stands for a new database."""
+        """Returns `maxmemory` (bytes, or 0) and `maxmemory-policy` of `database`, or the defaults if that is None."""
         stored = None if database is None else self.existing().get(database)
         namespace = stored or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]

@@ -33,7 +33,9 @@ from raftcache.statemachine.tables.changes import Change, ChangeKind
 DEFAULT_EVENT_FLAGS: Final = "AKE"
 """The value of notify-keyspace-events at a start: all events, because they cost nothing while nobody subscribes."""
 CHECK_SECONDS: Final = 0.1
-"""The interval at which the watcher is checked and reopened: one Raft tick, as an earlier retry would not help."""
+"""The interval at which the watcher for keyspace events is checked and reopened. It is one Raft tick, because an
+earlier retry would not help.
+"""
 QUEUED_BYTES_MAX: Final = 1 << 20
 EVENT_BYTES: Final = 128
 """The memory of a queued event, without its key."""
@@ -61,7 +63,9 @@ def _events_of(change: Change) -> list[tuple[str, bytes]]:
 
 
 class KeyspaceNotifier:
-    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node."""
+    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node. While there are
+    any, one watcher follows the changes of all keys.
+    """
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
         self.event_flags: str = DEFAULT_EVENT_FLAGS
@@ -93,7 +97,7 @@ class KeyspaceNotifier:
         self._flag_changes.send(flags, lambda _: done())
 
     def _on_flags_changed(self, flags: str) -> None:
-        """Serves `SET_EVENT_FLAGS`."""
+        """Adopts the flags of `notify-keyspace-events` that a CONFIG SET has sent to all nodes."""
         self.event_flags = flags
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:

@@ -66,7 +66,7 @@ class SlowLog:
         self._set(LENGTH, 128)
 
     def add(self, method: str, arguments: list[bytes], took_ns: int, user_id: int, address: str, name: bytes) -> None:
-        """Logs a command unless it is unknown. `arguments` come from `shortened`, and `name` is the client's."""
+        """Logs a command unless it is unknown. `arguments` must be shortened already. `name` is the client's name."""
         if method == _UNKNOWN:
             return
         if method in _WITH_SECRETS:

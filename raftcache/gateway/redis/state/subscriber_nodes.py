@@ -26,14 +26,18 @@ from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
-"""The interval at which the lease and the commands that wait for other nodes are checked."""
+"""The interval at which a node checks its lease to have subscribers, and the commands that wait for other nodes."""
 RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
 LEASE_NS: Final[int] = 3 * NS_PER_SECOND
 """How long a node keeps its subscribers after it has sent the last successful request for a lease."""
 GRANT_NS: Final[int] = 3_500 * NS_PER_MS
-"""How long a grantor remembers a lease. It exceeds `LEASE_NS` by a tick, and by 11 % for the drift of clocks."""
+"""How long a node remembers a lease to have subscribers that it has granted. It exceeds `LEASE_NS` by a tick, and by 11
+% for the drift of clocks.
+"""
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
-"""How long a command waits for other nodes. It outlasts a dead node's grant, and is below clients' timeouts of 5 s."""
+"""How long a pub/sub command waits for other nodes. It outlasts a dead node's lease (`GRANT_NS`), and is below clients'
+timeouts of 5 s.
+"""
 
 _NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
 
@@ -57,7 +61,10 @@ class _NodesRequest:
 
 
 class SubscriberNodes:
-    """Keeps this node's lease, grants those of others, and sends messages to the nodes that may have subscribers."""
+    """Sends messages to the nodes that may have pub/sub subscribers. A node may have them only while it holds a lease
+    from a majority of the grantors, which are the nodes of the catalog's voters. This class keeps this node's lease,
+    and grants those of others.
+    """
 
     def __init__(self, env: RedisEnv, has_subscribers: Callable[[], bool], disconnect_all: Callable[[], None]) -> None:
         self._env = env
@@ -71,10 +78,12 @@ class SubscriberNodes:
         self._grants: dict[NodeId, int] = {}
         """The time at which each lease that this node has granted ends."""
         self._granted_among: list[NodeId] = []
-        """The grantors as this node saw them when it last responded as one."""
+        """The list of grantors when this node last answered a request about leases."""
         self._requests: dict[_NodesRequest, None] = {}
         self._silent: set[NodeId] = set()
-        """The nodes that were left out, and have not responded since. For them, the grantors are asked at once."""
+        """The nodes that did not answer a message, had no lease, and have not responded since. A new message asks the
+        grantors about them at once.
+        """
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
 
@@ -92,7 +101,7 @@ class SubscriberNodes:
 
     def check_lease(self) -> None:
         """Disconnects this node's subscribers if its lease has ended. A node that is the only grantor keeps them,
-        because no count can leave it out.
+        because no other node can count subscribers without reaching it.
         """
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
         if has_ended and self._has_subscribers() and self._grantors() != [self._env.node_id]:
@@ -123,8 +132,8 @@ class SubscriberNodes:
         return [] if catalog is None else sorted([each.node for each in catalog.voters()])
 
     def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool = False) -> None:
-        """Renews this node's lease, or else finds the nodes that may have one. `done` gets those nodes, and is called
-        only if a majority responds.
+        """Asks the grantors which nodes may have a lease or, with `renews`, to renew this node's. `done` gets those
+        nodes (none for a renewal), and is called only if a majority responds.
         """
         grantors = self._grantors()
         responses: list[list[NodeId]] = []
@@ -141,7 +150,7 @@ class SubscriberNodes:
     def _on_lease_request(
         self, from_node: NodeId, request: SubscriberLeaseRequest, done: OnResponse[list[NodeId]]
     ) -> None:
-        """Responds to `_ask_grantors` as a grantor."""
+        """Renews the lease of `from_node`, or responds with the nodes that may have one, as `request` asks."""
         if request.grantors != self._grantors():
             raise Unavailable("the nodes disagree about the voters of the catalog")
         now_ns = self._clock.monotonic_ns()
@@ -181,14 +190,16 @@ class SubscriberNodes:
         self.start_timer()
 
     def _send(self, request: _NodesRequest) -> None:
-        """Sends the message to the missing nodes to which it is not on its way."""
+        """Sends the request's message to each node whose response is missing, unless it is in flight there already."""
         for node in sorted(request.missing - request.in_flight):
             request.in_flight.add(node)
             on_response = partial(self._on_response, request, node)
             self._env.rpc.call(node, request.rpc, request.message, on_response, request.begun_ns + TIMEOUT_NS)
 
     def _on_response(self, request: _NodesRequest, node: NodeId, outcome: object) -> None:
-        """Records a node's response. A message that has certainly not arrived has no receivers there."""
+        """Records a node's response. After an error the request keeps waiting for that node, unless the message must
+        not be repeated and has certainly not arrived.
+        """
         request.in_flight.discard(node)
         if not isinstance(outcome, RaftCacheError):
             request.responses[node] = outcome
@@ -211,7 +222,7 @@ class SubscriberNodes:
             self._maybe_finish(request)
 
     def _maybe_finish(self, request: _NodesRequest) -> None:
-        """Passes the responses on if none is missing."""
+        """Calls the request's callback with the nodes' responses, if none is missing."""
         if not request.missing and request in self._requests:
             del self._requests[request]
             request.message = None  # A silent node's RPC keeps the request until its deadline.

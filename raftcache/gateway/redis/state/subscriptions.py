@@ -172,12 +172,12 @@ class PubSub:
         return len(self._subscribers[kind])
 
     def _on_query(self, from_node: NodeId, query: SubscriberQuery, done: OnResponse[SubscriberPages]) -> None:
-        """Serves `COUNT_SUBSCRIBERS`."""
+        """Responds with this node's number of subscribers for each channel or pattern that `query` selects."""
         steps = self._count_in_steps(self._subscribers[query.kind], query)
         self._env.pacer.run(steps, cast("Callable[[object], None]", done))
 
     def _count_in_steps(self, subscribers: dict[bytes, dict[ClientState, None]], query: SubscriberQuery) -> Steps:
-        """Returns the `SubscriberPages` of the names that `query` selects, and yields after each name."""
+        """Returns the encoded subscriber counts of the names that `query` selects, and yields after each name."""
         names, visible, pattern = query.names, PrefixSet(query.visible_prefixes), GlobPattern(query.glob)
         pages: list[bytes] = []
         page: dict[bytes, int] = {}
@@ -213,7 +213,9 @@ class PubSub:
             self._broadcast(messages, lambda _: None)
 
     def _broadcast(self, messages: list[bytes], done: Callable[[object], None]) -> None:
-        """Does what `publish` does, without the check for overload."""
+        """Publishes `messages` on all nodes without checking for overload. `done` gets the number of receivers or an
+        error.
+        """
 
         def add_up(outcome: list[int] | RaftCacheError) -> None:
             done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
@@ -302,14 +304,16 @@ class PubSub:
         return None
 
     def _has_reader(self, pattern: GlobPattern, subject: tuple[str, bytes]) -> bool:
-        """Returns whether some subscriber of `pattern` may read `subject` (see `deliver`)."""
+        """Returns whether some subscriber of `pattern` may read `subject`: a namespace and key, or "" and a channel."""
         subscribers = self._subscribers[PATTERN].get(pattern.glob, {})
         return any(each.access.may_receive(subject[0], subject[1]) for each in subscribers)
 
     def _push_to_subscribers(
         self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
     ) -> Steps:
-        """Does the work of `deliver` for the subscribers of one channel or pattern `name`."""
+        """Sends the message `parts` to the subscribers of the channel or pattern `name` that may read `subject`, its
+        key or channel. It adds their number to `receivers[0]`.
+        """
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):
             connection = client.connection

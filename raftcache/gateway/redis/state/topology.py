@@ -30,7 +30,7 @@ from raftcache.net.addresses import parse_address
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 
 POLL_INTERVAL_MS: Final[int] = POLL_TOPOLOGY.timeout_ms
-"""The interval between two polls of all nodes."""
+"""The interval at which a node asks all nodes which shards they lead."""
 DOWN_AFTER_MS: Final = 3 * POLL_INTERVAL_MS
 """How long polls must miss the majority before the cluster counts as down. One failed poll proves nothing, because
 this node may have stalled.
@@ -48,7 +48,7 @@ class ScanPosition:
     position: int
     """The cursor that a standalone client would have."""
     slots: int
-    """`RedisTopology.own_slots` when the scan began."""
+    """The slots of which this node was the master when the scan began, as a bit mask."""
     previous: int
     """The cursor before this one. It is kept until this one is used, so that a call can be repeated."""
 
@@ -112,7 +112,9 @@ def redis_node_id(node: NodeId) -> str:
 
 
 class RedisTopology:
-    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED."""
+    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED. It is built from polls, which
+    ask all nodes which shards they lead.
+    """
 
     def __init__(self, env: RedisEnv, databases: Databases) -> None:
         self.members: dict[NodeId, TopologyNode] = {}
@@ -122,7 +124,7 @@ class RedisTopology:
         self.own_shards: set[ShardId] = set()
         """The shards for which this node is listed as the master."""
         self.own_slots = 0
-        """The slots of those shards, as a bit mask."""
+        """The slots for which this node is listed as the master, as a bit mask."""
         self.settled_ns = 0
         """The monotonic time from which clients learn the current `own_slots` from any node, or 0 if they never changed."""
         self.scan_cursors: ScanCursors = ScanCursors(env.gateway.clock.wall_ms())
@@ -150,7 +152,7 @@ class RedisTopology:
         self._poll_periodically()
 
     def is_down(self) -> bool:
-        """Returns whether the topology has been partial for `DOWN_AFTER_MS`, so that clients get CLUSTERDOWN."""
+        """Returns whether polls have missed the majority for `DOWN_AFTER_MS`, so that clients get CLUSTERDOWN."""
         since_ns = self._minority_since_ns
         return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
 
@@ -185,7 +187,7 @@ class RedisTopology:
             self.refresh(lambda: None)
 
     def _describe_self(self, request: object) -> TopologyReport:
-        """Serves `POLL_TOPOLOGY`."""
+        """Answers a poll with this node's cluster port, the checksum of its topology, and the shards that it leads."""
         routes = self._env.gateway.routes
         led: list[ShardId] = []
         with suppress(Unavailable):
@@ -230,7 +232,9 @@ class RedisTopology:
         self._is_agreed = checksums <= {self._checksum}
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
-        """Returns all `shards` or, if database 0 is pinned, only its shard as the owner of all slots."""
+        """Returns the shards that cluster clients are told about, which are normally all `shards`. If database 0 is
+        pinned, one shard stores all their keys, so it is listed alone, as the owner of every slot.
+        """
         namespace = self._databases.number_of(namespace_of_database(0))
         if namespace is None or not is_pinned(namespace):
             return shards
