@@ -127,7 +127,7 @@ class TrackingClient:
         return self.client.access.permissions.in_namespace(namespace).readable
 
     def has_null_queued(self) -> bool:
-        """Returns whether the null invalidation is queued, which makes invalidating single keys needless."""
+        """Returns whether an invalidation of all keys is queued, which makes invalidating single keys needless."""
         return self._collecting is not None and self._collecting.is_null
 
     def invalidate(self, key: DatabaseKey) -> None:
@@ -184,7 +184,9 @@ class TrackingClient:
                     _push(client, [b"tracking-redir-broken", self.options.redirect])
 
     def _send(self, message: _Invalidation, receiver: ClientState) -> None:
-        """Sends `message` to `receiver` in its protocol. As in Redis, RESP2 needs a redirection to a subscriber."""
+        """Sends `message` to `receiver`. As in Redis, a RESP2 client gets it only if it is a subscriber and the target
+        of REDIRECT.
+        """
         is_named = not message.is_null and all(receiver.access.may_receive(*key) for key in message.keys)
         keys = [key for _, key in message.keys] if is_named else None
         if receiver.protocol == 3:
@@ -193,7 +195,7 @@ class TrackingClient:
             _push(receiver, [b"message", INVALIDATION_CHANNEL, keys])
 
     def _current_identity(self) -> object:
-        """Returns a value that changes whenever the keys change that the client may read."""
+        """Returns a value that changes whenever the client's rights to read keys do."""
         access = self.client.access
         return access.usable, access.permissions.user_id, access.permissions.rights
 

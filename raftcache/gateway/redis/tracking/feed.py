@@ -26,8 +26,8 @@ from raftcache.statemachine.operations import CountKeys
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 START_NS_MAX: Final = 500 * NS_PER_MS
-"""How long reads wait for a feed to start. That needs one read of each shard, so a longer wait means that a shard has
-no leader, which must not hold up the reads of the others.
+"""How long tracked reads wait for the watch of their database to start. That needs one read of each shard, so a longer
+wait means that a shard has no leader, which must not hold up the reads of the others.
 """
 PROBE_INTERVAL_NS: Final = NS_PER_SECOND
 """How often the node asks a shard whether a tracked database was flushed or, while it cannot watch the database,

@@ -30,7 +30,9 @@ DatabaseKey = tuple[str, bytes]
 
 @dataclass(slots=True)
 class _TrackedKey:
-    """The readers of one key with their users, and its expiry time in units of `EXPIRY_PERIOD_NS` (0 for none)."""
+    """A key that clients may have cached. `readers` maps each such client's number to its user. `expiry_period` is the
+    key's expiry time in units of `EXPIRY_PERIOD_NS`, or 0 for none.
+    """
 
     readers: dict[int, UserId]
     expiry_period: int = 0
@@ -38,7 +40,7 @@ class _TrackedKey:
 
 @dataclass(slots=True)
 class _UserKeys:
-    """The keys that one user's clients have read, least recently read first, each with its readers."""
+    """The keys that one user's clients have read, least recently read first, each with those clients' numbers."""
 
     readers: OrderedDict[DatabaseKey, set[int]]
     held_bytes: int = 0

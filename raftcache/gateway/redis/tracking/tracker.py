@@ -29,9 +29,10 @@ from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
-"""The interval at which broken feeds are reopened and expired keys are invalidated: one Raft tick."""
+"""The interval at which broken watches of databases are reopened and expired keys are invalidated: one Raft tick."""
 START_POLL_SECONDS: Final = 0.005
-"""The interval at which a waiting command checks whether its feeds have started, which takes about a round trip."""
+"""The interval at which a waiting command checks whether its databases are watched yet, which takes about a round trip.
+"""
 EARLY_INVALIDATIONS_MAX: Final = 1024
 """The most invalidations that writes through this node queue directly for other clients in one event-loop iteration.
 They take about 2 ms. The rest follow when the database's watch reports the writes.
@@ -39,7 +40,9 @@ They take about 2 ms. The rest follow when the database's watch reports the writ
 
 
 class Tracker:
-    """Implements CLIENT TRACKING for one node: it records what its clients read, and tells them when that changes."""
+    """Implements CLIENT TRACKING for one node: it records what its clients read, and tells them when that changes.
+    `table` maps each key to its readers, the clients that may have cached it. A feed watches one database for changes.
+    """
 
     def __init__(self, services: RedisServices, commands: CommandTable) -> None:
         self.clients: dict[ClientState, TrackingClient] = {}
@@ -117,7 +120,9 @@ class Tracker:
     def before_send(
         self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes], key_count: int
     ) -> None:
-        """Enters the keys of a tracked read into the table. See `ClientState.before_send`."""
+        """Enters the keys of a tracked read into `table` before it is sent. It may be one part of a command such as
+        MGET, which has `key_count` keys in all.
+        """
         namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is RequiredRight.EVAL
         if not tracking.reader:
             return
@@ -139,7 +144,7 @@ class Tracker:
                 self._notify(*self.table.evict())
 
     def on_ttl_read(self, client: ClientState, commands: list[list[bytes]], ttl_ms: int) -> None:
-        """Schedules the invalidation of the keys of `commands`, of which the first expires in `ttl_ms`."""
+        """Schedules the invalidation of the keys that `commands` have read. `ttl_ms` is the shortest of their TTLs."""
         if client in self.clients:
             steps = self._set_expiries(client.namespace, commands, ttl_ms)
             (run_at_once if len(commands) <= AT_ONCE_MAX else self._env.pacer.start)(steps)
@@ -190,7 +195,9 @@ class Tracker:
                     writer.invalidate(key)
 
     def _invalidate_early(self, key: DatabaseKey, writer: TrackingClient | None) -> None:
-        """Invalidates `key` ahead of the feed for the readers other than `writer`, up to `EARLY_INVALIDATIONS_MAX`."""
+        """Invalidates `key` for its readers other than `writer`, without waiting for the feed to report the write. It
+        stops at `EARLY_INVALIDATIONS_MAX`.
+        """
         left = EARLY_INVALIDATIONS_MAX - self._early_invalidations
         for reader in self.table.readers(key)[:left] if left else []:
             if not self._early_invalidations:
@@ -251,7 +258,9 @@ class Tracker:
             self._readers[reader].invalidate(key)
 
     def _on_gap(self, namespace: str, readers: list[TrackingClient]) -> Steps:
-        """Queues the null invalidation for those `readers` and BCAST clients that may read in `namespace`."""
+        """Invalidates all keys of the `readers` and BCAST clients that may read in `namespace`, because its feed may
+        have missed changes.
+        """
         for tracking in [*readers, *self._broadcasts]:
             if tracking.reader and tracking.readable_in(namespace).ranges:
                 self._invalidate_all(tracking)
@@ -259,7 +268,7 @@ class Tracker:
         return None
 
     def _invalidate_all(self, tracking: TrackingClient) -> None:
-        """Queues the null invalidation for a client, and forgets which keys it has read."""
+        """Tells a client to drop all its cached keys, and forgets which keys it has read."""
         self._renumber(tracking)
         tracking.invalidate_all()
 
