@@ -65,7 +65,7 @@ input, TCP would discard the last replies.
 
 
 class RedisConnection(ClientSocket):
-    """The `ServedConnection` of a Redis port. It parses commands for its `RedisClient`, and writes the replies."""
+    """One connection to a Redis port. It parses commands for its `RedisClient`, and writes the replies."""
 
     def __init__(
         self,
@@ -402,8 +402,8 @@ class ConnectionScheduler:
         self.env.schedule()
 
     def add_anonymous(self, connection: RedisConnection) -> None:
-        """Does what `add` does for a connection that has not signed in. Those have a time budget of their own, in which
-        their hosts take turns.
+        """Schedules a call of `connection.turn` for a client that has not signed in. Such clients share a separate time
+        budget, in which their hosts take turns.
         """
         self._anonymous.defer(partial(self._serve_anonymous, connection), host_of(connection.address))
 
