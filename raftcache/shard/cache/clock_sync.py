@@ -64,7 +64,7 @@ class ClockPoll:
     counted_ms: list[int] = field(default_factory=list)
     """The shard time as measured by each voter that has been running since it last got the time from a leader."""
     has_continuous_estimate: bool = False
-    """Whether such a running voter has also missed no entry, so that its estimate includes all time that has passed."""
+    """Whether a voter in `counted_ms` has also missed no entry, so that its estimate includes all elapsed time."""
     done: bool = False
 
 
@@ -170,10 +170,11 @@ class ClockSync:
             replica.unquiesce()
 
     def _maybe_finish(self, replica: Replica, poll: ClockPoll, *, wait_for_all: bool) -> None:
-        """Sets the leader's time of day, and in a new term the shard time, once a majority has responded.
+        """Finishes the poll if a majority has responded: sets the leader's time of day and, in a new term, the shard
+        time.
 
-        With `wait_for_all` it also waits for outstanding voters, unless the leader has kept the time itself and the
-        wall clocks agree.
+        With `wait_for_all` it also waits for the other voters, unless the wall clocks agree and this replica has got
+        the shard time from a leader since it started.
         """
         walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.clock, self._clock.monotonic_ns()
         if 2 * len(walls_ms) <= len(replica.raft.configuration.voters):
@@ -190,8 +191,8 @@ class ClockSync:
     def _set_shard_time(self, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
         """Sets the shard time at which a new leader continues.
 
-        The jump after an outage could expire keys of which clients still have copies. So it is postponed until their
-        delegations have run out, and `tick` tries again.
+        After an outage the time jumps forward, which could expire keys of which clients still have copies. So the jump
+        is postponed until their delegations have run out, and `tick` tries again.
         """
         machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"

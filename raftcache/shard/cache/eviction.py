@@ -34,30 +34,32 @@ from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
 
 SLACK_KEYS: Final = 4096
-"""A shard's writes stall when a namespace has grown this many keys beyond its share."""
+"""A shard's writes stall when a namespace has grown this many keys beyond the shard's share of its quota."""
 SLACK_BYTES: Final = 4 << 20
-"""A shard's writes stall when a namespace has grown this many bytes beyond its share. It is more than arrives during
-one round of eviction, unless clients fill whole entries.
+"""A shard's writes stall when a namespace has grown this many bytes beyond the shard's share of its quota. It is more
+than arrives during one round of eviction, unless clients fill whole entries.
 """
 VICTIMS_MAX: Final = 2048
 """The most victims in one `Evict`. With the longest stored keys, that is a megabyte."""
 VICTIMS_BYTES_MAX: Final = 4 << 20
 """The most record bytes that one `Evict` removes. Each victim's record is read and verified."""
 VICTIMS_MIN: Final = 32
-"""A smaller excess of keys waits for the next tick, unless it is a hundredth of the share: a command costs as much as
-several victims.
+"""Evicting fewer keys than this waits for the next tick, unless they are 1 % of the shard's share of the quota. An
+`Evict` command itself costs as much as several victims.
 """
 BACKLOG_VICTIMS: Final = 128
 """The most victims in one `Evict` beyond those that make up for new growth. They take each replica a millisecond."""
 LEARNED_PER_VICTIM: Final = 4
-"""While an eviction order is still warming up, it yields one victim for this many keys that it has taken in. Writes
-wait for that only until the next tick, because the replica that it copies from may be slow or gone.
+"""An eviction order that is still warming up yields one victim for this many keys that it has loaded. This limit delays
+writes only until the next tick, because the replica that supplies the order may be slow or gone.
 """
 
 
 @dataclass(slots=True)
 class EvictionProgress:
-    """The state of eviction for one namespace of one shard, during one term of its leader."""
+    """The state of eviction for one namespace of one shard, during one term of its leader. The *share* is the part of
+    the namespace's quota that the shard may use.
+    """
 
     term: Term
     base_keys: int = UNLIMITED
@@ -127,7 +129,8 @@ class Evictor:
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
         """Proposes a leader's due evictions ahead of its queued client writes, and stalls or releases those writes.
 
-        A small excess usually waits to share a log entry with a client write; with `at_once` it does not.
+        An eviction of only a few keys usually waits to share a log entry with a client write; with `at_once` it does
+        not.
         """
         machine, behind = replica.machine, False
         if machine is not None and machine.namespaces.evicting and machine.is_open and replica.is_clock_synced:

@@ -69,7 +69,11 @@ class WarmupTask:
 
 
 class EvictionWarmup:
-    """Creates and warms up the eviction orders of this node's replicas, and serves complete orders to other nodes."""
+    """Creates the eviction orders of this node's replicas, and serves complete ones to other nodes.
+
+    An *order* ranks the keys of one namespace for eviction. A *warm-up* fills a new one, from another replica's order
+    and from the stored records.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, on_progress: Callable[[Replica], None]
@@ -84,12 +88,12 @@ class EvictionWarmup:
         Invariant: if there are any, one step or one request is under way for the first.
         """
         self._exports: dict[tuple[ReplicaId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
-        """For each replica and order that it is copying from here: the iterator over the remaining keys, and the time of
-        its last request.
+        """Maps a remote replica and the order that it is copying to an iterator over the remaining keys, and the time
+        of its last request.
         """
 
     def tick(self) -> None:
-        """Drops the exports that have been idle for `EXPORT_IDLE_NS`."""
+        """Forgets the transfers of orders to other nodes that have been idle for `EXPORT_IDLE_NS`."""
         if self._exports:
             since_ns = self._env.clock.monotonic_ns() - EXPORT_IDLE_NS
             self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
@@ -117,7 +121,7 @@ class EvictionWarmup:
     # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
-        """Starts to warm up a new order, from the leader's if possible. That of an empty namespace is complete at once."""
+        """Starts to warm up a new order, from the leader's order if possible. An empty namespace needs no warm-up."""
         policy = table.eviction_policies[namespace]
         policy.complete = not table.namespaces.usage(namespace).keys
         if not policy.complete:
@@ -128,7 +132,9 @@ class EvictionWarmup:
                 self._env.scheduler.call_soon(self._step)
 
     def _parent_replicas(self, replica: Replica) -> list[tuple[ReplicaId, NodeId]]:
-        """Returns the parent's replicas, if any, with their nodes. Its leader comes first: it has seen the most reads."""
+        """Returns the replicas of the shard's parent, if any, with their nodes. The parent's leader comes first,
+        because it has seen the most reads.
+        """
         parent = CATALOG_SHARD if replica.machine is None else replica.machine.ownership.parent
         listed = self._registry.metadata.shards.get(parent)
         if parent == CATALOG_SHARD or listed is None:

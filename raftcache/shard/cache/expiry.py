@@ -110,7 +110,9 @@ class KeyExpirer:
             self._remove_some(replica, removal)
 
     def _remove_some(self, replica: Replica, removal: ExpiryProgress) -> None:
-        """Proposes the next `Expire`, within the budget. An idle shard gets an empty one to advance the shard time."""
+        """Proposes the next `Expire` command, within the shard's budget of removals for this tick. An idle shard gets
+        an empty one now and then, to advance the shard time.
+        """
         machine = replica.machine
         if machine is None or removal.in_flight or not removal.budget_keys or not replica.is_clock_synced:
             return

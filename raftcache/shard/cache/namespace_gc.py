@@ -31,7 +31,7 @@ class NamespaceGc:
         self._in_flight: set[Replica] = set()
 
     def tick(self) -> None:
-        """Resets the budget, and proposes a removal in each shard that still has keys of a dropped namespace."""
+        """Resets the per-tick limit, and proposes a removal in each shard that has keys of a dropped namespace."""
         self._budget_keys = REMOVALS_PER_TICK
         if self._registry.metadata.namespaces.epoch:
             for replica in self._registry.to_visit():

@@ -36,7 +36,7 @@ class ReplicaUsageReport:
 
 
 def node_usage(env: Env, registry: ReplicaRegistry, leaders_only: bool) -> NamespaceUsageReport:
-    """Serves `NAMESPACE_USAGE`. Only replicas that own slots are reported."""
+    """Serves `NAMESPACE_USAGE`: returns each namespace's usage at those of this node's replicas that own slots."""
     now_ns, replicas = env.clock.monotonic_ns(), []
     for replica in registry.replicas.values():
         machine = replica.machine
@@ -54,7 +54,7 @@ def node_usage(env: Env, registry: ReplicaRegistry, leaders_only: bool) -> Names
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[NamespaceTotals, int, int]:
-    """Returns the item of `EncodedReplicaUsage.counters` for the namespace `number`."""
+    """Returns the totals of the namespace `number`, and the bytes and the keys of quota that a recent write lacked."""
     totals, demand = namespaces.totals(number), namespaces.demand[number]
     if now_ms - demand.wanted_ms < WANTED_FOR_MS:
         return totals, demand.wanted_bytes, demand.wanted_keys

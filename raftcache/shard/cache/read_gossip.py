@@ -73,7 +73,7 @@ class ReadGossip:
                 self._send()
 
     def tick(self) -> None:
-        """Sends the buffered reads, and resets the budget of the followers' sample."""
+        """Sends the buffered reads, and resets the per-tick limit on the reads that are sent to followers."""
         self._sample_keys_left = SAMPLE_KEYS_PER_TICK
         self._send()
 
