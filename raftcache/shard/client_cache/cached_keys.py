@@ -30,9 +30,12 @@ FREED_COPY_WORK_BYTES: Final = 256
 COOLDOWN_NS_MIN: Final[int] = 1_000 * NS_PER_MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
-"""A key's cooldown doubles if the key is recalled again within this time after the last one has ended."""
+"""A recalled key may not be cached during a cooldown. That doubles if the key is recalled again within this time after
+its last cooldown has ended.
+"""
 COOLDOWNS_MAX: Final = 65_536
-"""The most cooldowns that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest."""
+"""The most cooldowns of recalled keys that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest.
+"""
 
 
 class _KeyHolders:
@@ -45,13 +48,15 @@ class _KeyHolders:
         self.delegations: list[Delegation] = []
         """The delegations that have or are fetching a copy, and were sent no recall of it."""
         self.is_recalled = False
-        """Whether all clients were asked to drop the key. No other gets a copy until they have."""
+        """Whether the key was recalled from all its clients. Nobody gets a new copy until they have dropped it."""
         self.unacknowledged = 0
         """The number of clients that were asked to drop the key, and may still be using it."""
 
 
 class CachedKeyTable:
-    """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
+    """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys. After a recall, a
+    key has a *cooldown*, during which no client may cache it.
+    """
 
     def __init__(self, totals: CacheTotals, wake: Callable[[], None]) -> None:
         """`wake` must schedule a call of `free_some`."""
@@ -66,7 +71,7 @@ class CachedKeyTable:
         self._totals = totals
         self._holders: dict[tuple[int, bytes], _KeyHolders] = {}
         self._cooldowns: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
-        """The end and the length of each recalled key's last cooldown, in nanoseconds, oldest first."""
+        """Maps each recalled `(namespace, key)` to the end and the length of its last cooldown, in ns, oldest first."""
 
     def has_copies(self, namespace: int, key: bytes) -> bool:
         """Returns whether any client may have `key` in its cache, or has asked for it."""
@@ -96,7 +101,7 @@ class CachedKeyTable:
         delegation.client.count(copies=1)
 
     def drop(self, delegation: Delegation, key: bytes) -> None:
-        """Forgets the delegation's copy of `key`, unless it was recalled: then only the acknowledgement counts."""
+        """Forgets the delegation's copy of `key`. A recalled copy stays until the client acknowledges the recall."""
         if delegation.keys.pop(key, None) is not None:
             holders = self._holders[delegation.namespace, key]
             holders.delegations.remove(delegation)
@@ -143,7 +148,7 @@ class CachedKeyTable:
                 delegation.client.notify(delegation.id, notice)
 
     def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
-        """Frees the copies of the delegation's recalls, up to and including the one numbered `number`."""
+        """Frees the copies that the client has dropped by acknowledging its recalls up to and including `number`."""
         while delegation.recalls and delegation.recalls[0].number <= number:
             delegation.client.record_recall_latency(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
             self._free_oldest_recall(delegation)
@@ -206,7 +211,7 @@ class CachedKeyTable:
         self._totals.cooldowns += len(cooldowns) - before
 
     def forget_cooldowns(self, now_ns: int) -> None:
-        """Forgets the oldest cooldowns, as far as they have ended too long ago to be doubled."""
+        """Forgets the oldest cooldowns if they ended so long ago that another recall would not double them."""
         cooldowns = self._cooldowns
         while cooldowns and next(iter(cooldowns.values()))[0] + COOLDOWN_DOUBLES_WITHIN_NS <= now_ns:
             cooldowns.popitem(last=False)

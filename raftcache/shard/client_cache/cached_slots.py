@@ -17,12 +17,15 @@ from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES, SlotOwnership
 
 
 class CachedSlots:
-    """A leader's view of the shard's cached slots. It proposes changes to them, and tracks the grace period."""
+    """A leader's view of the *cached slots*: the replicated record of the slots whose keys clients may have cached. It
+    proposes changes to the record, and tracks the *grace period*, in which an earlier leader's delegations may still be
+    valid.
+    """
 
     def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
         """The grace period counts from `elected_ns`, which must not lie before this leader's election."""
         self.inherited = decode_slots(ownership.cached_slots)
-        """The slots whose keys clients of earlier leaders may still cache. It is emptied when their time is up."""
+        """The slots whose keys clients of earlier leaders may still cache. It is emptied after the grace period."""
         self.recorded: set[Slot] = set()
         """The slots that this leader has listed in the log as cached. It lets clients cache keys only in these."""
         self.is_proposing = False

@@ -100,7 +100,7 @@ class CacheTotals(CacheUsage):
         super().__init__()
         self.by_user: dict[UserId, CacheUsage] = {}
         self.cooldowns = 0
-        """The number of keys whose cooldown the leaders remember."""
+        """The number of recalled keys whose cooldown (a time without copies) the leaders remember."""
         self.recalls = 0
         self.recalls_in_tick = 0
         self.revocations = 0
@@ -178,7 +178,9 @@ class CachingClient:
         return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
 
     def may_fetch(self, copies_max: int) -> bool:
-        """Returns whether this client is below a quarter of the node's `copies_max`, and its user below its share."""
+        """Returns whether the client may request another copy: it has less than a quarter of the node's `copies_max`,
+        and its user is below its share.
+        """
         own, by_user, total = [max(of.copies, of.fetches) for of in (self.usage, self._user_usage, self._totals)]
         return 4 * own < copies_max and self._has_share(by_user=by_user, total=total, limit=copies_max)
 
@@ -226,7 +228,7 @@ class Delegation:
         self.is_ending = False
         """Whether the client was told to drop all copies, or has done so. It then gets no more time or copies."""
         self.keys: dict[bytes, int] = {}
-        """The keys with a copy. Each maps to the number of its pending fetch, or to 0 once the copy was sent."""
+        """Maps each key that the client caches to 0, and each that it still waits for to the number of its request."""
         self.recalls: deque[RecallNotice] = deque()
         """The unacknowledged recalls, oldest first."""
         self.recalls_sent = 0

@@ -136,8 +136,8 @@ class ClientCacheHub:
     # --- For the other components -------------------------------------------------------------------------------------
 
     def on_elected(self, replica: Replica, elected_ns: int) -> None:
-        """Starts a new leader's grace period. Call it when the leader has applied an entry of its term, and before it
-        proposes a write. It must have led at `elected_ns`.
+        """Makes a new leader delay writes to keys that clients of earlier leaders may still cache. Call it when the
+        leader has applied an entry of its term, and before it proposes a write. It must have led at `elected_ns`.
         """
         if replica.shard in self.leaders:
             self._remove_leader(self.leaders[replica.shard])
@@ -194,7 +194,7 @@ class ClientCacheHub:
                 self._context.ready_queue.schedule_turn()
 
     def _advance(self, leader: CacheLeader) -> None:
-        """Advances `leader`. An error is not raised, but stops or rebuilds its replica."""
+        """Continues the waiting work of `leader`. An error is not raised, but stops or rebuilds its replica."""
         try:
             if leader.advance(self._clock.monotonic_ns(), self._budget):
                 self._busy[leader] = None

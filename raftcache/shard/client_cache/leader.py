@@ -51,9 +51,9 @@ VALUE_BYTES_MAX: Final = 1 << 20
 TTL_MS_MIN: Final = 1_000
 """Clients may not begin to cache a key whose remaining TTL is shorter than this."""
 FETCH_WORK_BYTES: Final = 4096
-"""What one fetch costs in the work budget of a turn, besides its value."""
+"""What one request for a copy costs in the work budget of a turn, besides the size of the value."""
 SHRINK_EVERY_NS: Final[int] = 60_000 * NS_PER_MS
-"""How often a leader removes the slots without copies from the cached slots."""
+"""How often a leader removes the slots that have no copies from the replicated list of cached slots."""
 CACHING_PAUSE_NS: Final[int] = 2_000 * NS_PER_MS
 """How long clients may cache no key of a shard after they were told to drop all for a split or a leader transfer."""
 TRANSFER_WAIT_NS: Final[int] = 200 * NS_PER_MS
@@ -97,7 +97,12 @@ class _QueuedFetch:
 
 
 class CacheLeader:
-    """Grants the delegations and the copies of one shard, for as long as this node's replica leads it in one term."""
+    """Grants the delegations and the copies of one shard, for as long as this node's replica leads it in one term.
+
+    A *fetch* is a client's request for a copy, and an *extension* a request to prolong its delegation. A copy is sent
+    only once its slot is *recorded* in the replicated list of *cached slots*, which tells the next leader where copies
+    may exist.
+    """
 
     def __init__(
         self, context: CacheContext, replica: Replica, elected_ns: int, wake: Callable[[CacheLeader], None]
@@ -148,7 +153,7 @@ class CacheLeader:
         return self.gate.has_waiting() or bool(self._fetches) or self._start_transfer is not None
 
     def close(self, now_ns: int) -> None:
-        """Ends all delegations and removes the gate. Call it only if `is_unused` holds, or `is_current` does not."""
+        """Ends all delegations and removes the `RecallGate`. Call it only if `is_unused`, or no longer `is_current`."""
         self.copies.close(now_ns)
         for fetch in [*self._fetches, *self._unrecorded]:
             fetch.delegation.client.count(fetches=-1)
@@ -200,7 +205,9 @@ class CacheLeader:
             self._confirm_leadership(now_ns)
 
     def _confirm_leadership(self, now_ns: int) -> None:
-        """Starts the linearizable read whose success grants the queued extensions, unless one is running."""
+        """Starts a linearizable read to confirm the leadership, unless one is running. If it succeeds, the queued
+        extensions are granted.
+        """
         if self._is_confirming:
             return
         due = []
@@ -266,7 +273,7 @@ class CacheLeader:
             self._wake()
 
     def _serve_fetches(self, now_ns: int, budget: WorkBudget) -> None:
-        """Serves the queued fetches whose barrier is applied, until `budget` is spent.
+        """Serves the queued fetches whose `barrier` index has been applied, until `budget` is spent.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -351,7 +358,9 @@ class CacheLeader:
         return self._has_waiting_work()
 
     def tick(self, now_ns: int) -> None:
-        """Revokes expired delegations, starts the queued extensions, and now and then shrinks the cached slots."""
+        """Revokes expired delegations, and confirms the leadership so that queued extensions can be granted. Now and
+        then it removes the slots that have no copies from the cached slots.
+        """
         copies = self.copies
         for delegation in list(copies.delegations.values()):
             if now_ns >= delegation.expires_ns:

@@ -92,7 +92,7 @@ class RecallGate:
         self._resumed = 0
         self._waiting_by_slot: dict[Slot, int] = {}
         self._blocked_orders: set[tuple[int, Slot]] = set()
-        """The namespaces and slots in which a write that must keep its order waits. Later ones wait behind it."""
+        """The `(namespace, slot)` pairs in which an `ordered` write waits. Later ordered writes wait behind it."""
         self._refused: dict[Slot, _ExpectedRetry] = {}
         self._namespace_write: tuple[WrittenNamespaces, int] | None = None
         """The last write of whole namespaces, such as a flush, that had to wait, and until when clients may not cache
@@ -229,7 +229,9 @@ class RecallGate:
         return ready
 
     def _must_wait(self, write: _WaitingWrite, now_ns: int) -> bool:
-        """Returns whether `write` could still make a copy stale. For whole namespaces, it ends their delegations."""
+        """Returns whether `write` could still make a copy stale. If it writes whole namespaces, this also ends their
+        delegations.
+        """
         written, copies = write.written, self._copies
         in_grace_period = write.awaits_grace and bool(self._slots.inherited)
         if isinstance(written, WrittenKeys):
@@ -244,7 +246,7 @@ class RecallGate:
         return in_grace_period or any(each.client in copies.delegations for each in affected)
 
     def _refuse(self, write: _WaitingWrite, now_ns: int) -> None:
-        """Replies with `RecallPending`, and keeps new copies out of the write's slots for `RETRY_EXPECTED_NS`."""
+        """Refuses `write` with `RecallPending`, and allows no new copies in its slots for `RETRY_EXPECTED_NS`."""
         self._forget(write, is_retried=True)
         for slot in write.slots:
             self._refused.setdefault(slot, _ExpectedRetry()).refused_ns = now_ns
