@@ -27,7 +27,7 @@ class QuiescedLeaders:
 
     def __init__(self) -> None:
         self.reachable: dict[ReplicaId, Replica] = {}
-        """The leaders that the heartbeat names, by the id of their follower, which responded when they quiesced."""
+        """The leaders that the heartbeat names, by their follower's id. That follower was up when they quiesced."""
         self.unreachable: dict[ReplicaId, Replica] = {}
         """The leaders that quiesced while the other node was down, by their follower's id. The heartbeat does not name
         them, and the node's first response unquiesces them.
@@ -55,7 +55,9 @@ class QuiescedLeaders:
             self._digest = b""
 
     def encode_heartbeat(self) -> bytes:
-        """Returns the next heartbeat, which includes the list unless the other node has confirmed its digest."""
+        """Returns the next heartbeat: a digest of the list of quiesced groups, followed by the list itself until the
+        other node has confirmed that digest.
+        """
         if self._digest and self._digest == self._confirmed:
             return self._digest
         lines = b"".join(self._encoded.values())
@@ -63,7 +65,9 @@ class QuiescedLeaders:
         return self._digest + lines
 
     def on_response(self, response: bytes) -> list[Replica]:
-        """Records a response. Returns the leaders to unquiesce: their follower's state differs, or its node is back."""
+        """Records the response to a heartbeat. Returns the leaders to unquiesce, because their follower disagrees with
+        the heartbeat or its node is reachable again.
+        """
         if len(response) < DIGEST_BYTES or len(response) % _REPLICA.size:
             self._confirmed = b""
             return []
@@ -87,7 +91,7 @@ class QuiescedFollowers:
 
     def on_heartbeat(self, heartbeat: bytes) -> bool:
         """Reads a heartbeat, and wakes the followers that it no longer lists with the same term and index. Returns
-        False if it holds only an unknown digest.
+        False if the heartbeat has only the digest of a list that this node does not know.
 
         Raises: `struct.error` if the heartbeat is malformed.
         """
@@ -103,5 +107,5 @@ class QuiescedFollowers:
         return True
 
     def encode_response(self, refusing: list[ReplicaId]) -> bytes:
-        """Returns the response to the last heartbeat. `refusing` are the followers whose state differs."""
+        """Returns the response to the last heartbeat. `refusing` are the followers that disagree with the heartbeat."""
         return self._digest + b"".join([_REPLICA.pack(follower) for follower in refusing])

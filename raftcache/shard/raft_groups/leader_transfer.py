@@ -53,8 +53,9 @@ OUTPACED_TICKS = 3
 syncs that show it, this fits into an election timeout.
 """
 NEW_SHARD_TERM_MAX = 3
-"""The last term in which a new shard's leader hands over at once: that of the first election, or of one repetition. A
-preferred node with a slow disk gives the leadership back, and must not delay the split for ever.
+"""The last term in which a new shard's leader transfers to the preferred replica at once. It allows for the first
+election and one repetition. A preferred node with a slow disk gives the leadership back, and must not delay the split
+for ever.
 """
 DRAINS_MAX = 3
 """How often a node that is shutting down transfers the leadership of one shard. If it keeps coming back, the other
@@ -63,7 +64,10 @@ nodes are shutting down too, so it stays.
 
 
 class LeaderTransfers:
-    """Transfers the leaderships of this node's replicas. There is one per node, used only on the event loop."""
+    """Transfers the leaderships of this node's replicas. There is one per node, used only on the event loop.
+
+    A shard's *preferred* replica is the one that should lead: the first that the cluster metadata lists.
+    """
 
     def __init__(
         self,
@@ -227,7 +231,7 @@ class LeaderTransfers:
         return raft.lead_transferee == preferred
 
     def _transfer_one_to_preferred(self) -> None:
-        """Starts to transfer at most one leadership to its preferred replica, the first that the metadata lists.
+        """Starts to transfer at most one leadership to its preferred replica.
 
         The target must be caught up, so that no client waits. Its node is asked first, because one that is shutting
         down or full would send the leadership back again and again.
@@ -256,7 +260,9 @@ class LeaderTransfers:
             return
 
     def _may_transfer_to_preferred(self, replica: Replica, shard: ShardMetadata) -> bool:
-        """Returns whether `replica` has led for long enough, and its group and the preferred replica are ready."""
+        """Returns whether `replica` has led for `LEAD_NS_MIN`, the preferred replica is caught up, and no membership
+        change or transfer is in progress.
+        """
         if not replica.is_leader or shard.change is not None or not shard.replicas:
             return False
         preferred = shard.replicas[0].replica

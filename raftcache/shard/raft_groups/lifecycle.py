@@ -132,8 +132,8 @@ class ReplicaLifecycle:
         return stopped + [(absent.shard, absent.reason) for absent in self.absent.values()]
 
     def without_state(self) -> list[tuple[ShardId, str]]:
-        """Returns the shards whose replica on this node is verifying its state or has lost it, each with which of the
-        two. Replicas that are leaving their group do not count, nor do shards without slots.
+        """Returns the shards whose replica on this node is verifying its state or has lost it, each with a phrase that
+        says which. Replicas that are leaving their group do not count, nor do shards without slots.
         """
         return [
             (replica.shard, "verifying its state" if replica.is_verifying else "waiting for a snapshot")

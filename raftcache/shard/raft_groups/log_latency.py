@@ -28,8 +28,8 @@ STUCK_NS = 5_000 * NS_PER_MS
 replicas.
 """
 SLOWER_FACTOR = 4
-"""A leadership moves to a node whose log is at least this many times as fast. It returns to a node whose worst latency
-is at most half this factor times the leader's. In between it stays.
+"""A leadership moves to a node whose log is at least this many times as fast. It returns to the preferred node once
+that node's worst latency is at most `SLOWER_FACTOR / 2` times the leader's. In between it stays.
 """
 WORST_WINDOW_NS = 30_000 * NS_PER_MS
 """How long the worst log latency is remembered."""
@@ -115,8 +115,8 @@ class LogLatency:
         return max(self._mean_ns, out_ns) if out_ns >= self._hang_ns else self._mean_ns
 
     def report(self) -> LatencyReport:
-        """Returns the latencies to report to other nodes. An unfinished sync counts at once, because if they share the
-        disk, theirs is unfinished as well.
+        """Returns the latencies to report to other nodes. An unfinished sync counts at once, because nodes that share
+        this disk are waiting for their own syncs too.
         """
         measured = self._recent_ns[0] != _UNMEASURED
         return LatencyReport(max(self._mean_ns, self.pending_ns()), self.worst_ns(), self.steady_ns(), measured)
@@ -151,7 +151,7 @@ def is_much_slower(*, here_ns: int, there_ns: int) -> bool:
 
 
 def outpaces(fast: LatencyReport, *, slow_ns: int) -> bool:
-    """Returns whether the log that reported `fast` outpaces one with the steady latency `slow_ns`."""
+    """Returns whether the log that reported `fast` is far faster than one whose recent syncs took at least `slow_ns`."""
     return fast.measured and slow_ns >= OUTPACED_NS and slow_ns >= OUTPACED_FACTOR * fast.current_ns
 
 

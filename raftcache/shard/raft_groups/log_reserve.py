@@ -33,8 +33,10 @@ def needs_space(ready: Ready) -> bool:
 
 
 def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
-    """Splits `ready` into the part that a full log can persist now (term, vote and their messages; None if there is
-    none) and the rest. The first part has number 0, so the Raft core goes on waiting for the rest.
+    """Splits `ready` into the part that a full log can persist now, or None, and the rest.
+
+    The first part holds the term, the vote and their messages. Its `number` is 0, so the Raft core goes on waiting for
+    the rest.
     """
     log_messages = [message for message in ready.messages_after_persist if _depends_on_log(message)]
     if ready.hard_state is None and len(log_messages) == len(ready.messages_after_persist):
@@ -45,8 +47,8 @@ def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
-    """Returns `held` with only each replica's newest of the `Ready`s that have nothing but messages. The newest
-    acknowledgement includes the older ones, so this keeps the backlog from growing.
+    """Returns `held` without superseded acknowledgements, so that the backlog does not grow. It keeps every `Ready`
+    that needs a sync, and each replica's newest one that does not.
     """
     kept: list[ReplicaReady] = []
     has_newer_ack: set[ReplicaId] = set()

@@ -215,7 +215,7 @@ class LogWriter:
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
-        """Lets the next batch try to write again. Queued compactions go first, because they are small and free space."""
+        """Lets the next batch try the full log again. Queued compactions go first: they are small and free space."""
         side, self._compactions = self._compactions, {}
         try:
             self.wal.write([*side.values()], use_reserve=True)

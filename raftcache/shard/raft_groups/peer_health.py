@@ -114,7 +114,8 @@ class PeerHealthMonitor:
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
         """Proposes an empty entry if the leader has applied none of its waiting entries since the last check, or if
-        `anyway` is set. Returns whether an earlier such entry has failed to get them applied.
+        `anyway` is set. Such an entry may use a full log's reserve, and takes the waiting ones along. Returns whether
+        the leader is still stalled after an earlier attempt.
         """
         raft = replica.raft
         is_stalled, tried = raft.applied == probe.applied, probe.blank_index > raft.applied

@@ -54,7 +54,7 @@ class ReplicaRegistry:
         """The shards for which the cluster metadata lists a replica on this node."""
         self._timers = env.timers
         self._round_robin_shares: dict[int, dict[int, list[Replica]]] = {}
-        """For each period of `round_robin`, the replicas by the remainder of their shard's id. It is emptied when a
+        """Maps each period `every` of `round_robin` to the replicas, grouped by `shard % every`. It is emptied when a
         replica is added or removed.
         """
         self._network = env.network
@@ -108,7 +108,7 @@ class ReplicaRegistry:
             self._update_owners()
 
     def _update_owners(self) -> None:
-        """Rebuilds the slot owners, drops the hints of removed shards, and tells the subscribers of any change."""
+        """Rebuilds the slot owners, drops the leader hints of removed shards, and tells subscribers of any change."""
         shards, owners = self.metadata.shards, self.metadata.owners()
         self._closed = {parent: split for parent, split in self._closed.items() if parent in owners}
         for parent, split in self._closed.items():
@@ -197,8 +197,8 @@ class ReplicaRegistry:
         return replica.machine is not None and self.is_running(replica)
 
     def to_visit(self, *, ticks_ago: int = 0) -> list[Replica]:
-        """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
-        the quiesced ones. `ticks_ago` selects the 25th of an earlier tick.
+        """Returns the replicas that periodic work should look at in this tick: all active ones, and the quiesced ones
+        that are due, each once in 25 ticks. `ticks_ago` selects those that were due so many ticks earlier.
         """
         due = self.round_robin(self._timers.now - ticks_ago, VISIT_QUIESCED_EVERY_TICKS)
         return [*self.active.values(), *[replica for replica in due if replica.is_quiesced]]
@@ -271,8 +271,9 @@ class ReplicaRegistry:
         return lost
 
     def is_cut_off(self) -> bool:
-        """Returns whether clients should use another node: this one reaches the quorum of no shard with slots, or it
-        misses that of some and reaches only a minority of the nodes. An election does not make it true.
+        """Returns whether clients should use another node. That is so if this node reaches a quorum in no shard with
+        slots, or if it lacks a quorum in some and reaches only a minority of the nodes. An election does not make it
+        true.
         """
         shards, nodes = self.metadata.shards, self.metadata.nodes
         lost = len([shard for shard in self.shards_without_quorum() if shards[shard].ranges])

@@ -24,11 +24,15 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.messages import GROUP_MEMBERS, GroupMembers
 
 POLL_EVERY_TICKS = 10
-"""Ticks between two polls of the groups of unlisted replicas. The first is made at once, and settles most cases."""
+"""Ticks between two polls that ask a group whether it has removed a replica. The first is made at once, and settles
+most cases.
+"""
 
 
 class ReplicaGc:
-    """Asks the Raft groups of unlisted local replicas whether they have removed them. `ReplicaLifecycle` owns it."""
+    """Asks Raft groups whether they have removed the *unlisted* replicas: those on this node that the cluster metadata
+    no longer lists. `ReplicaLifecycle` owns it.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
         """`on_left` is called when a group has confirmed a removal; `collectable` then returns that replica."""
@@ -37,11 +41,13 @@ class ReplicaGc:
         self._on_left = on_left
         self._timers = env.timers
         self.unconfirmed: dict[ReplicaId, ShardId] = {}
-        """The unlisted local replicas whose removal no leader has confirmed yet, each with its shard."""
+        """Maps local replicas that the cluster metadata no longer lists to their shards, until a leader confirms their
+        removal.
+        """
         self._left: set[ReplicaId] = set()
 
     def start_timers(self) -> None:
-        """Starts to poll the groups of the unconfirmed replicas, if there are any, once a second."""
+        """Starts to ask the groups of unlisted replicas, once a second, whether they have removed them."""
         self._timers.every(POLL_EVERY_TICKS, self._poll_groups)
 
     def collectable(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
@@ -60,7 +66,7 @@ class ReplicaGc:
         self._left.discard(replica_id)
 
     def _poll_groups(self) -> None:
-        """Asks the other nodes of each unconfirmed replica's group for its current members."""
+        """Asks the group of each unlisted replica for its current members, unless it has confirmed the removal."""
         metadata = self._registry.metadata
         shards = sorted(set(self.unconfirmed.values()) & metadata.shards.keys())
         nodes = {placed.node for shard in shards for placed in metadata.shards[shard].replicas}
@@ -82,7 +88,9 @@ class ReplicaGc:
             self._on_left()
 
     def _has_left(self, replica_id: ReplicaId, group: GroupMembers) -> bool:
-        """Returns whether the leader has committed a configuration without the replica, and is not behind it."""
+        """Returns whether the leader that reported `group` has committed a configuration without the replica. The
+        leader's commit index must be at least the replica's.
+        """
         replica = self._registry.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0
         return group.commit >= max(known, group.configuration_index) and replica_id not in group.members

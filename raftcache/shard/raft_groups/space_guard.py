@@ -60,7 +60,9 @@ class SpaceGuard:
         return 0 if self.write_refusal else usable_bytes(self._env)
 
     def tick(self) -> None:
-        """Checks the memory, and the disk if it has just become full: a fast client fills its reserve in a second."""
+        """Checks the free memory, and whether the disk has just become full. That cannot wait for the periodic
+        `check_disk`, because a fast client fills the disk's reserve in a second.
+        """
         if not self.disk_low and self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min:
             self.check_disk()
         else:
