@@ -45,7 +45,9 @@ class VersionedDocument(Protocol):
 
 
 class DocumentStore:
-    """Builds the operations that read and write one versioned document in the catalog."""
+    """Builds the operations that read and write one versioned document in the catalog. It is stored as a *base*, which
+    is the whole document of some epoch, and one *patch* for each change.
+    """
 
     def __init__(self, key: bytes) -> None:
         self._key = key

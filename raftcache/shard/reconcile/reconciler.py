@@ -40,7 +40,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.split.splitter import Splitter
 
 STEP_EVERY_TICKS = 2
-"""The ticks between two steps: five steps a second. A membership change takes four or five."""
+"""The ticks between two steps of reconciliation, which makes five a second. A membership change takes four or five."""
 OWN_ENTRY_EVERY_TICKS = 50
 """The ticks between two checks of whether the cluster metadata has this node's current address, name and labels."""
 
@@ -91,7 +91,7 @@ class Reconciler:
         self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
 
     def _begin_step(self) -> None:
-        """Asks the catalog to confirm the metadata, if a shard led here seems to need a step."""
+        """Reads the current metadata from the catalog if the cached version says that a shard led here needs a step."""
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
             self._metadata.update(lambda metadata: metadata, self._on_confirmed)

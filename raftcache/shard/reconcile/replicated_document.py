@@ -38,7 +38,7 @@ UPDATE_TIMEOUT_NS = 5_000 * NS_PER_MS
 UPDATE_ATTEMPTS_MAX = 10
 """The most compare-and-swap attempts of one update. Each lost race means that another change has succeeded."""
 PULL_EVERY_TICKS = 20
-"""The ticks between two pulls, so a node that missed a push tries to catch up within 2 s."""
+"""The ticks between two requests to a peer for changes, so a node that missed one tries to catch up within 2 s."""
 PULL_RETRY_TICKS = 4
 RECENT_PATCHES_MAX = 64
 """The number of recent patches kept in memory for other nodes: those of a few busy seconds."""
@@ -104,7 +104,11 @@ class DocumentKind:
 
 
 class ReplicatedDocument(Generic[D]):
-    """One node's access to a replicated document. It updates the catalog's version, and keeps the cache current."""
+    """One node's access to a replicated document. It updates the catalog's version, and keeps the cache current.
+
+    The catalog stores a whole version, the *base*, and a *patch* for each change. Its leader *pushes* changes to all
+    nodes, which also *pull* them from each other.
+    """
 
     def __init__(
         self,
@@ -129,7 +133,7 @@ class ReplicatedDocument(Generic[D]):
         """The consecutive patches that led to `_recent_epoch`, oldest first."""
         self._recent_epoch = 0
         self._whole: DocumentChanges | None = None
-        """The whole document, if it was encoded for another node since the last tick. Many may need it at once."""
+        """The encoded whole document, cached until the next tick because many nodes may need it at once; or None."""
 
     # --- Changing it --------------------------------------------------------------------------------------------------
 
