@@ -73,12 +73,12 @@ class ConsistencyCheck:
         self._matched_majority_at: dict[ReplicaId, Index] = {}
         """For each replica of a shard led here, the last log index at which it had the state of the majority."""
         self._rebuilt_at: dict[ReplicaId, Index] = {}
-        """This node's replicas that were rebuilt because they differed from the majority, and have not agreed since,
-        with the index of the difference.
+        """Maps local replicas that were rebuilt for differing from the majority to the log index of the difference,
+        until they agree again.
         """
         self._verified_at: dict[ReplicaId, Index] = {}
-        """This node's replicas that verified their own state after a difference without a majority, and have not agreed
-        since, with the index of the difference.
+        """Maps local replicas that verified their own state, because no majority agreed on one, to the log index of the
+        difference, until they agree again.
         """
         self._verifying = False
         """Whether a replica here is verifying its own state. Only one does at a time, because that takes a core."""
@@ -107,8 +107,8 @@ class ConsistencyCheck:
                 self.undecided.pop(replica.shard, None)
 
     def _begin_round(self, replica: Replica) -> None:
-        """Requests every member's summary at the leader's last index, and compares them when all requests have ended.
-        No member can be past that index before the request arrives.
+        """Requests every member's `StateSummary` at the leader's last index, and compares them when all requests have
+        ended. No member can be past that index before the request arrives.
         """
         shard, index = replica.shard, replica.raft.last_index
         members = members_of(replica.raft.configuration)
@@ -177,7 +177,9 @@ class ConsistencyCheck:
     def on_summary_request(
         self, from_node: NodeId, request: StateSummaryRequest, respond: OnResponse[StateSummary | None]
     ) -> None:
-        """Serves `STATE_SUMMARY` once the replica has applied the index. The response is None if it has no such state."""
+        """Serves `STATE_SUMMARY`: responds with the summary of a replica's state once it has applied the requested
+        index, or with None if it has no such state.
+        """
         replica = self._registry.replicas.get(request.replica)
         if replica is None or replica.shard != request.shard or replica.machine is None or replica.stopped:
             respond(None)
@@ -251,6 +253,6 @@ class ConsistencyCheck:
 
 
 def state_of_majority(states: dict[ReplicaId, _State], voters: tuple[ReplicaId, ...]) -> _State | None:
-    """Returns the state that more than half of *all* voters have, counting the silent ones too, or else None."""
+    """Returns the state that a majority of all `voters` has, or None. Voters missing from `states` count against it."""
     counts = Counter(states[voter] for voter in voters if voter in states)
     return next((state for state, count in counts.items() if 2 * count > len(voters)), None)

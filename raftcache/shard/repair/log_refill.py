@@ -57,9 +57,11 @@ HELP_TICKS = 10 * QUERY_EVERY_TICKS
 incomplete log has queried it, or one without a state has offered its log.
 """
 OFFER_EVERY_TICKS = 5
-"""The ticks between two offers of its log by a replica that has neither a state nor a leader."""
+"""The ticks between two `OFFER_LOG` messages from a replica that has neither a state machine nor a leader."""
 SPANS_MAX = 10_000
-"""The most spans in one response, some 300 kB. A log has one span for each term since its last compaction."""
+"""The most spans (runs of entries of one term) in one response, some 300 kB. A log has one for each term since its last
+compaction.
+"""
 
 
 @dataclass(slots=True)
@@ -80,7 +82,11 @@ class _Refill:
 
 
 class LogRefill:
-    """Fetches the log entries that this node's replicas lack, and serves such requests from other nodes."""
+    """Fetches the log entries that this node's replicas lack, and serves such requests from other nodes.
+
+    A *refill* is one replica's attempt to fetch them. A *span* is a run of entries of one term. A damaged log's *vote
+    floor* is the term and index that it had reached, and its *remnants* are the intact entries behind the gap.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, lifecycle: ReplicaLifecycle
@@ -95,7 +101,9 @@ class LogRefill:
         self._timers = env.timers
 
     def tick(self) -> None:
-        """Advances the refills, saves changed vote floors, and offers the logs of replicas without state or leader."""
+        """Advances the refills, and saves changed vote floors. Replicas with neither a state machine nor a leader tell
+        their peers where their logs end.
+        """
         offer_due = self._timers.is_due(OFFER_EVERY_TICKS)
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
@@ -243,8 +251,8 @@ class LogRefill:
                 self._env.rpc.call(node, OFFER_LOG, offer, ignore_response)
 
     def on_offer(self, offer: LogOffer) -> None:
-        """Makes a replica here fetch the entries of a peer without a state, if it has a state, no leader, and a less
-        up-to-date log. It serves the RPC `OFFER_LOG`.
+        """Serves `OFFER_LOG`: makes a local replica fetch the entries of a peer that has no state machine. The replica
+        does so only if it has a state machine, no leader, and a less up-to-date log.
         """
         replica = self._registry.replicas.get(offer.to)
         if replica is None or replica.shard != offer.shard or replica.stopped or replica.machine is None:
@@ -307,7 +315,7 @@ class LogRefill:
 
 
 def _stateless_ahead(refill: _Refill) -> dict[ReplicaId, LogEnd]:
-    """Returns the peers without a state whose logs are more up to date than the refilled one, with where they end."""
+    """Returns where the log ends for each peer that has no state machine and is ahead of the replica of `refill`."""
     own = refill.replica.raft.log.last_term, refill.replica.raft.last_index
     return {peer: end for peer, end in refill.stateless_ends.items() if end > own}
 

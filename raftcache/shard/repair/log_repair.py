@@ -21,7 +21,9 @@ from raftcache.storage.wal.wal import ReplicaWrite
 
 
 class LogRepair:
-    """Vacates the damaged segments of this node's log, and arranges for unreadable entries to be replaced."""
+    """Vacates the damaged segments of this node's log, by writing their needed entries again, and arranges for
+    unreadable entries to be replaced.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter, lifecycle: ReplicaLifecycle) -> None:
         self.problem = ""
@@ -62,7 +64,9 @@ class LogRepair:
             self._observer.event("log_repaired")
 
     def _drop_unreadable_entry(self, replica: Replica) -> None:
-        """Rebuilds the replica if its unreadable entry is unapplied, or compacts the log if a checkpoint covers it."""
+        """Gets rid of an unreadable log entry. It rebuilds the replica if the entry is not applied yet, and compacts
+        the log if a checkpoint covers the entry.
+        """
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
             self._lifecycle.rebuild(replica, str(replica.log.damage()))

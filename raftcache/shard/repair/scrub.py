@@ -84,7 +84,7 @@ ScheduleStep = Callable[[Callable[[], None]], None]
 
 
 class Scrubber:
-    """Runs the scrub in endless, rate-limited passes, and starts the repair of any damage."""
+    """Rereads everything that the node stores, in endless, rate-limited passes, and starts the repair of any damage."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class Scrubber:
         self._steps = self._passes()
 
     def tick(self) -> None:
-        """Grants this tick's credit, and continues the scrub if it was waiting for that."""
+        """Grants the bytes and the time that the scrub may use in this tick, and continues it if it was waiting."""
         if self._env.timers.is_due(PLAN_EVERY_TICKS):
             self._adjust_rate()
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
@@ -146,7 +146,7 @@ class Scrubber:
         ]
 
     def _continue(self) -> None:
-        """Runs the next step and schedules the one after, unless the credit is used up or the scrub is closed."""
+        """Runs the next step and schedules the one after, unless the rate limit is reached or the scrub is closed."""
         self._running = self._credit_bytes > 0 and self._credit_ns > 0 and not self._closed
         if self._running:
             pause = next(self._steps)
@@ -341,5 +341,5 @@ def _pass_bytes(replica: Replica) -> int:
 
 
 def _collect(find: Callable[[], list[str]], found: list[str]) -> None:
-    """Appends the result of `find` to `found`, which gets it out of a thread."""
+    """Appends the result of `find` to `found`, so that the caller can read it after running this in a thread."""
     found.extend(find())
