@@ -41,7 +41,7 @@ class _ResultReader:
         self._shard = shard
         self._position = 0
         self._single_results: Iterator[Result] = iter(())
-        """The `_singles_left` remaining results, one per put, of the `PutManyResult` that is being split."""
+        """The remaining results, one per put, of the `PutManyResult` being split. `_singles_left` counts them."""
         self._singles_left = 0
 
     def is_done(self) -> bool:

@@ -54,7 +54,9 @@ up lags by the few entries that its leader has in flight.
 
 
 class PendingReads:
-    """The reads that wait at one replica: for a read index, for that index to be applied, or to be served."""
+    """The reads that wait at one replica: for a read index, for that index to be applied, or to be served. A *round* is
+    one request to Raft for a read index, which a batch of reads shares.
+    """
 
     def __init__(
         self,
@@ -95,7 +97,7 @@ class PendingReads:
         self._rounds: dict[int, list[Request]] = {}
         """Reads that wait for their read index, by the context number of their round."""
         self._confirmed: deque[tuple[ReadState, list[Request]]] = deque()
-        """Reads that wait until their read index is applied, each round's with its confirmation, oldest first."""
+        """The `ReadState` and the reads of each confirmed round whose read index is not applied yet, oldest first."""
         self._readable: deque[Request] = deque()
         """Reads that can be served now."""
         self._next_context = STALENESS_CONTEXT + 1
@@ -174,7 +176,9 @@ class PendingReads:
                 self._pending.refuse(request, lost, self._shard)
 
     def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
-        """Lets the reads of confirmed rounds wait for their read index. A follower that is behind redirects them."""
+        """Lets the reads of confirmed rounds wait until their read index is applied. A follower that lags redirects
+        them to the leader instead.
+        """
         for read_state in read_states:
             if read_state.context == STALENESS_CONTEXT:
                 self._staleness.on_read_index(read_state.index)
@@ -207,7 +211,7 @@ class PendingReads:
     # --- Serving ------------------------------------------------------------------------------------------------------
 
     def on_applied(self, through: Index) -> None:
-        """Makes the reads ready to be served whose read index is at most `through`, the applied index."""
+        """Marks reads as ready to be served if their read index is at most `through`, the applied index."""
         while self._confirmed and self._confirmed[0][0].index <= through:
             read_state, reads = self._confirmed.popleft()
             for request in reads:
@@ -282,7 +286,9 @@ class PendingReads:
             counts.by_follower += 1
 
     def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
-        """Returns whether the read needs a log entry first. If so, it is deferred, or redirected to the leader."""
+        """Returns whether the read must wait for a log entry, such as one that renews a sliding TTL or makes an expiry
+        final. If so, the read is deferred, or redirected to the leader.
+        """
         operation, renewal = request.operation, None
         # Only the leader's time tells the remaining TTL: a follower's clock lags by the time that its last entry took
         # to arrive.

@@ -116,7 +116,7 @@ class Replica:
         self.idle_ticks = 0
         """For how many ticks in a row the replica has been active and had nothing to do."""
         self._on_unquiesce: Callable[[], None] | None = None
-        """What makes the replica active again while it is quiesced; otherwise None."""
+        """The callback that makes the quiesced replica active again, or None while it is active."""
 
         self._activity = env.activity
         self.commands_applied = 0
@@ -413,7 +413,7 @@ class Replica:
         table.expired.clear()
 
     def pause_between_entries(self, pause: bool) -> None:
-        """Sets whether `apply` ends its turn after each entry. A flush cannot begin in the middle of one."""
+        """Sets whether `apply` ends its turn after each entry, because a flush can begin only between entries."""
         self._pauses_between_entries = pause
 
     def call_when_applied(self, index: Index, function: Callable[[StateMachine], None]) -> None:
@@ -423,7 +423,7 @@ class Replica:
         self._when_applied = index, function
 
     def on_checkpoint(self, index: Index) -> None:
-        """Counts the applied log bytes, which decide when a checkpoint is due, from the new checkpoint at `index`."""
+        """Restarts the count of log bytes applied since the last checkpoint, which is now the one at `index`."""
         self.checkpoint_log_bytes = self.log.bytes_between(index, self.raft.applied)
 
     def replace_machine(self, machine: StateMachine) -> None:

@@ -34,7 +34,7 @@ rounds of clients' reads are numbered from 1.
 
 
 class Staleness:
-    """Tracks when one replica last knew that it was caught up."""
+    """Tracks when one replica last knew that it was *caught up*: that it had applied every acknowledged write."""
 
     def __init__(self, raft: Raft, pause_ns: int) -> None:
         """`pause_ns` is the shortest pause of the process during which the others could elect a new leader."""
@@ -57,7 +57,7 @@ class Staleness:
         self._requested_ns = 0
         """When the outstanding read index was requested, or 0 if none is outstanding."""
         self._quiesced_caught_up_ns: Callable[[], int] | None = None
-        """While the replica is quiesced, a function that replaces `caught_up_ns`; otherwise None."""
+        """A function that returns when the quiesced replica was last caught up, or None while it is active."""
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
         """Records the commit index that the leader of `term` has sent, unless a pause makes it unreliable."""
@@ -66,13 +66,13 @@ class Staleness:
             self._target = (commit, term, now_ns)
 
     def on_applied(self, index: Index, term: Term) -> None:
-        """Counts the replica as caught up as of the target's time, if the last applied entry reaches the target."""
+        """Advances `caught_up_ns` if the applied `index` and `term` reach those that a leader last reported."""
         commit, least_term, at_ns = self._target
         if at_ns and index >= commit and term >= least_term:
             self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Updates `caught_up_ns`. After a pause it requests a read index, unless one is outstanding."""
+        """Updates `caught_up_ns`. After a pause of the process it requests a read index, unless one is outstanding."""
         self._refresh(now_ns)
         if self.unsure_after_pause and not self._requested_ns:
             with contextlib.suppress(Unavailable, Overloaded):
@@ -124,7 +124,9 @@ class Staleness:
         self._running_ns = now_ns
 
     def _refresh(self, now_ns: int) -> None:
-        """Marks a leader that has applied all its committed entries as caught up, unless a pause leaves it unsure."""
+        """Marks a leader that has applied all its committed entries as caught up, unless it may have been deposed while
+        the process was paused.
+        """
         self.detect_pause(now_ns)
         raft = self._raft
         if (

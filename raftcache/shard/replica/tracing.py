@@ -124,8 +124,9 @@ class TracingSubmitter:
         forwarded: bool = False,
         limit: TokenBucket | None = None,
     ) -> None:
-        """Each span takes a token of `limit`, because callers decide what is sampled, and a span costs several times
-        as much as its request. `forwarded` requests come from another node, and get one only with a trace context.
+        """`limit` bounds the rate of spans, because callers decide what is sampled, and a span costs several times as
+        much as its request. With `forwarded`, the requests come from another node, and get a span only if they have a
+        trace context.
         """
         self._clock = clock
         self._forwarded = forwarded

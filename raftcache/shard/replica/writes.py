@@ -52,7 +52,10 @@ NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 
 
 class PendingWrites:
-    """The writes that wait at one replica: queued for the next log entry, or proposed and not yet applied."""
+    """The writes that wait at one replica: queued for the next log entry, or proposed and not yet applied.
+
+    *Gates* hold queued writes back. The *key gate* sets single writes aside until clients have dropped their copies.
+    """
 
     def __init__(
         self,
@@ -132,7 +135,7 @@ class PendingWrites:
             self._queue = deque([each for each in self._pending.at_replica(self._raft.id) if each in unproposed])
 
     def on_role_change(self) -> None:
-        """Puts the clock gate back in place for the next time that the replica leads."""
+        """Reinstalls the `ClockGate`, so that after the next election writes wait until the shard time is set."""
         self.add_gate(self._clock_gate)
 
     @property
@@ -161,7 +164,7 @@ class PendingWrites:
             self._insert_behind(request, ahead)
 
     def _types_ahead_of(self, request: Request) -> tuple[type[Operation], ...] | None:
-        """Returns the types of operation that stay ahead of an urgent write, or None for an ordinary write."""
+        """Returns the types of operation that `request` must not overtake in the queue, or None if it goes last."""
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
@@ -184,7 +187,7 @@ class PendingWrites:
         return bool(self._queue)
 
     def can_propose(self) -> bool:
-        """Returns whether the first queued write passes the gates, and this term may have another entry in flight."""
+        """Returns whether the first queued write passes the gates, and the limit on entries in flight allows one more."""
         current, limit = self._raft.term, self._settings.raft.batches_in_flight_max
         return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
@@ -317,7 +320,7 @@ class PendingWrites:
         return [batch for batch in found if batch is not None]
 
     def on_committed(self, through: Index, now_ns: int) -> None:
-        """Reports the commit latency of the timed entry, if the new commit index `through` covers it."""
+        """Reports the commit latency of the entry being measured, if the new commit index `through` covers it."""
         index, term, began_ns = self._timed_entry
         if term and through >= index:
             # After a change of term, another entry may have been committed at that index.
@@ -396,8 +399,8 @@ class PendingWrites:
 def _close_sessions(
     machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int, user: UserId
 ) -> None:
-    """Appends commands that close old sessions, to make space for `opening` new ones, the last of which is `user`'s;
-    see `SessionTable.to_close`. Nobody waits for their results.
+    """Appends commands that close old sessions, to make space for `opening` new sessions, the last of which belongs to
+    `user`; see `SessionTable.to_close`. Nobody waits for the results of these commands.
     """
     for close in machine.sessions_to_close(opening=opening, user=user):
         batch.append(Request(None, close, SHARD_WIDE, 0, replied=True))
