@@ -185,6 +185,6 @@ def _position(reply: Reply) -> int:
 
 
 def _check_version(payload: bytes) -> None:
-    """Raises `UnsupportedVersion` if a payload's format is newer. Its version follows the byte that begins the array."""
+    """Raises `UnsupportedVersion` if the payload's format version, its second byte, is newer than this release's."""
     if len(payload) > 1 and payload[1] > FORMAT:
         raise newer_version_error("a forwarded list", found=payload[1], known=FORMAT)

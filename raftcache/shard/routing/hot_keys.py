@@ -20,7 +20,7 @@ from raftcache.statemachine.operations import KeyOperation, Operation, PutMany, 
 from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, OptimisticCommit
 
 RESOLUTION: Final = 256
-"""The inverse of the precision: one sample stands for at most 1/256 of the operations before it in the window."""
+"""The precision of sampling: one sample stands for at most 1/256 of the operations so far in its sampling window."""
 HOT_SHARE_MIN: Final = 0.01
 """The smallest share of a window's operations at which a key counts as hot. It takes at least three samples; smaller
 shares are noise.
@@ -62,7 +62,7 @@ class KeySampler:
         return operations, {key: count for key, count in counts.items() if count >= count_min}
 
     def _sample(self, operation: Operation) -> None:
-        """Credits the key of `operation` with all operations since the last sample, and draws the next gap."""
+        """Counts all operations since the last sample for the key of `operation`, and picks the next one to sample."""
         found = self._key_of(operation)
         if found is not None and len(found[1]) <= KEY_BYTES_CEILING:
             key = found[0], stored_key(found[1])

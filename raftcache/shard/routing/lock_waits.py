@@ -30,7 +30,7 @@ timeout, because a longer silence would hide a node that is cut off.
 
 @dataclass(slots=True)
 class LockWaiter:
-    """One long poll, which waits until `until_ns` at the latest."""
+    """One `ObserveLock` request that waits for its lock to change, until `until_ns` at the latest."""
 
     request: Request
     observe: ObserveLock

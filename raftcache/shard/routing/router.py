@@ -85,7 +85,9 @@ served. The results of writes come on top; the transport drops responses beyond 
 
 
 class Router:
-    """Takes each request to a replica that can serve it. There is one per node, used only on the event loop."""
+    """Takes each request to a replica that can serve it, or *parks* it until its shard has a leader. There is one per
+    node, used only on the event loop.
+    """
 
     def __init__(
         self,
@@ -111,7 +113,7 @@ class Router:
         self._parked: dict[ShardId, list[Request]] = {}
         """Requests that wait for a leader, by the shard at which they were tried last."""
         self._awaiting_open: dict[ShardId, list[Request]] = {}
-        """Requests for children that this node leads, and that are still filling."""
+        """The requests that wait for a filling child that this node leads, by that child."""
         self._due: set[ShardId] = set()
         """The shards whose parked requests the next turn retries, because there is news of their leader."""
         self._tried: set[ShardId] = set()
@@ -119,8 +121,8 @@ class Router:
         leader hints could retry in a busy loop.
         """
         self._deferred: list[Request] = []
-        """Forwarded reads of which the other node served none, because its responses were congested, and forwarded
-        writes that must wait for the cache of a client. The next tick sends them again.
+        """Forwarded requests that the next tick sends again: reads that the other node was too congested to serve, and
+        writes that must wait for a recall.
         """
         self._incomplete_response_bytes: dict[NodeId, int] = {}
         """For each node that has forwarded requests, the bytes of replies that are buffered until the rest of their
@@ -521,7 +523,7 @@ class Router:
             self.retry_soon(replica.shard)
 
     def invalidate_leader(self, shard: ShardId) -> None:
-        """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
+        """Forgets the shard's leader hint, which has proved wrong. A node without a replica then asks who leads."""
         self._registry.update_leader_hint(shard, None, self.retry_soon)
 
     def retry_soon(self, shard: ShardId) -> None:
@@ -571,7 +573,7 @@ class Router:
             self._route_to_leader(owner, group, now_ns)
 
     def tick(self) -> None:
-        """Retries all requests that are parked, deferred or waiting for a child, and ends the expired lock waits."""
+        """Retries all requests that wait in the router, and ends the waits for locks whose time is up."""
         now_ns = self._clock.monotonic_ns()
         self._tried.clear()
         self.lock_waits.tick(now_ns)
@@ -584,7 +586,7 @@ class Router:
 
 
 def _is_unrepeatable(request: Request) -> bool:
-    """Returns whether `request` is a write that neither the node (it is ordered) nor a session can retry."""
+    """Returns whether `request` is a write that cannot be retried, because it is `ordered` and has no session."""
     return request.ordered and request.stamp is None and request.operation.writes()
 
 
@@ -607,7 +609,7 @@ def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersi
 
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
-    """Returns the error for a request that was parked in vain. A negative `shard` means that its slot has no owner."""
+    """Returns the error for a request that found no leader in time. A negative `shard` means a slot without an owner."""
     if shard < 0:
         return Unavailable("no shard owns this slot, according to this node's newest cluster metadata")
     return Unavailable(
