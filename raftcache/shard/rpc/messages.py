@@ -28,7 +28,7 @@ class ForwardedRequest(Packed, gc=False):
 
     operation: bytes
     slot: Annotated[Slot, Meta(ge=0, lt=SLOT_COUNT)] | None
-    """None stands for `SHARD_WIDE`."""
+    """The request's slot, or None if it concerns the whole shard (`SHARD_WIDE`)."""
     timeout_ms: U32
     stamp: tuple[U64, U64, U64, Unsigned32[UserId]] | None
     is_stale: bool
@@ -38,7 +38,7 @@ class ForwardedRequest(Packed, gc=False):
 
 
 class ForwardedReply(Packed, gc=False):
-    """A `Reply` on its way back."""
+    """A `Reply` on its way back to the node that forwarded the request."""
 
     outcome: bytes
     index: Unsigned[Index]
@@ -141,7 +141,7 @@ PULL_METADATA: Final = Rpc(2, int, DocumentChanges | None, timeout_ms=2000)
 """Returns the changes of the cluster metadata after the given epoch, or None if the receiver has nothing newer."""
 
 PUSH_METADATA: Final = Rpc(3, DocumentChanges, int | None, timeout_ms=2000, request_bytes_max=None)
-"""Delivers changes of the cluster metadata. Returns the receiver's epoch if the patches do not reach back to it."""
+"""Delivers changes of the cluster metadata. Returns the receiver's epoch if that is too old for the patches."""
 
 # --- Expiry, eviction and namespaces ----------------------------------------------------------------------------------
 
@@ -215,7 +215,7 @@ class NamespaceUsageReport(Struct, array_like=True):
 
 
 NAMESPACE_USAGE: Final = Rpc(141, bool, NamespaceUsageReport, timeout_ms=1500)
-"""Returns the receiver's report. If the request is True, it includes only the replicas that lead."""
+"""Returns the receiver's statistics of all namespaces. If the request is True, only leaders are included."""
 
 
 class SuspendedPart(Struct):
@@ -223,9 +223,9 @@ class SuspendedPart(Struct):
 
     namespace: int
     changes: int
-    """Its `NamespaceStats.changes`."""
+    """How often a key of the namespace has changed in this shard, other than by expiring."""
     locked_for_ms: int
-    """How long its locks may still be held, or 0 if none is."""
+    """How long the namespace's locks may still be held, or 0 if none is held."""
     revision: int
     """The shard's revision, which none of the namespace's fencing tokens exceeds."""
 
@@ -233,8 +233,8 @@ class SuspendedPart(Struct):
 AdoptingShards = dict[ShardId, list[SuspendedPart]]
 
 ADOPT_NAMESPACES: Final = Rpc(110, int, AdoptingShards | None, timeout_ms=1000)
-"""Makes the receiver fetch the list of namespaces of this epoch from the sender, and propose it to the shards that it
-leads. Returns its replicas that have applied the list, or None if the node itself still lacks it.
+"""Makes the receiver fetch the list of namespaces of the given epoch from the sender, and propose it to the shards that
+it leads. Returns the shards whose replica there has applied the list, or None if the receiver still lacks it.
 """
 
 # --- Watches ----------------------------------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ leads. Returns its replicas that have applied the list, or None if the node itse
 HISTORY_PAGE: Final = Format(
     "a page of changes", list[tuple[ChangeKind, U32, bytes, Unsigned[Revision], bytes | None, bytes | None]]
 )
-"""The fields of each `Change` of a page. Its bytes are sent in pieces."""
+"""The format of a page of watch history: one tuple of fields for each `Change`. An encoded page is sent in pieces."""
 
 
 class HistoryRequest(Struct):
@@ -400,7 +400,7 @@ LOG_ENTRIES: Final = Rpc(35, LogEntriesRequest, list[tuple[Term, EntryKind, byte
 
 
 class LogOffer(Struct):
-    """Tells the replica `to` where the log of the replica `sender` ends, which has no state machine and no leader."""
+    """Tells the replica `to` where the log of `sender` ends. The sender has no state machine and no leader."""
 
     shard: ShardId
     to: ReplicaId
