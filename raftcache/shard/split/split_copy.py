@@ -41,23 +41,25 @@ from raftcache.statemachine.operations.internal.split import split_copy_checksum
 from raftcache.statemachine.split import SplitCopyBatch
 
 LAST_STEP_BATCHES: Final = 2
-"""The last step begins when the changed records fit into this many batches (`EngineSettings.split_batch_bytes`)."""
+"""A split pauses writes for its last step once the records that have changed since they were copied fit into this many
+batches (`EngineSettings.split_batch_bytes`).
+"""
 SLOW_WRITES_BATCHES: Final = 1024
 """Writes are slowed at the latest when the changed records fill this many batches. Their keys then take some 20 MB."""
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
 """The split is aborted when the changed records fill this many batches, as they may while a child does not respond."""
 SLOWING_NS_MIN: Final = 100 * NS_PER_MS
 SLOWING_NS_MAX: Final = 1_000 * NS_PER_MS
-"""Writes are no longer slowed once a batch has been in flight for twice as long as the one before, but within these
-bounds. A tick may pass before that is noticed.
+"""A split stops slowing writes once a batch has been in flight for twice as long as the one before. These two constants
+bound that time. A tick may pass before it is noticed.
 """
 PAUSE_NS: Final = 100 * NS_PER_MS
-"""How long writes wait for the last step before it is put off. A tick may pass before that is noticed."""
+"""How long a split's last step may pause writes before it is postponed. A tick may pass before that is noticed."""
 SHORT_PAUSES: Final = 3
-"""How often the last step is tried within `PAUSE_NS`. Then the time doubles, for slow disks and distant nodes."""
+"""How many attempts at a split's last step get only `PAUSE_NS`. Then that doubles, for slow disks and distant nodes."""
 PAUSE_NS_MAX: Final = 32 * PAUSE_NS
 PAUSE_AGAIN_NS: Final = 1_000 * NS_PER_MS
-"""How long writes go on before the last step is tried again."""
+"""How long writes go on before a split pauses them again to retry its last step."""
 STALL_NS: Final = 60_000 * NS_PER_MS
 """The split is aborted if its children have not started, or have taken no batch, for this long."""
 
@@ -90,7 +92,11 @@ class SplitFailure:
 
 
 class SplitCopy:
-    """One leader's attempt to copy its shard into the two children, and then to close it."""
+    """One leader's attempt to copy its shard into the two children, and then to close it.
+
+    A *pass* sends all records in key order. *Changed records* were written after they were sent, and are sent again.
+    The *last step* pauses writes to send the rest. A record's *cost* is its size plus a fixed overhead.
+    """
 
     def __init__(self, context: SplitContext, replica: Replica, machine: StateMachine, split: Split) -> None:
         """Prepares the copy. Nothing is sent before `start`."""
@@ -128,11 +134,11 @@ class SplitCopy:
         self._paced_until_ns = 0
         """The time before which the setting `jobs.bytes-per-second` lets the pass in key order send nothing."""
         self._due_bytes = 0
-        """The cost of the records that the pass in key order must send before changed records are sent again, whatever
-        its pace. It is twice the cost of the last of those, so the pass is faster than clients can add records.
+        """The cost that the pass must send, regardless of the rate limit, before the next batch of changed records. It
+        is twice the cost of the last such batch, so the pass is faster than clients can add records.
         """
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
-        """The cost of the changed records from which writes wait while the children keep up."""
+        """Writes wait once the cost of the changed records reaches this, as long as the children keep responding."""
         self._pauses = 0
         self._pause_began_ns = self._next_pause_ns = 0
         self._compared: Index | None = None
@@ -302,7 +308,9 @@ class SplitCopy:
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def _send_batch(self, batch: SplitCopyBatch, *, compare: bool) -> None:
-        """Sends each child its part of `batch`. With `compare`, each must then match the shard's records in its slots."""
+        """Sends each child its part of `batch`. With `compare`, it adds a checksum of the parent's records in the
+        child's slots, which the child must match.
+        """
         machine = self._machine
         ((lo, hi),) = machine.ranges
         halves = (lo, self.split.at), (self.split.at, hi)

@@ -35,11 +35,11 @@ class SplitPoint(Struct, frozen=True):
     at: Slot
     """The first slot of the upper half. For a shard with only one slot, which cannot be split, it is that slot."""
     lower_percent: int
-    """The share of the slots below `at`."""
+    """The percentage of the records, bytes or requests that belong to the slots below `at`."""
     top_slot: Slot
     """The slot with the most records, bytes or requests."""
     top_slot_percent: int
-    """The share of `top_slot`, or 0 if there are no records."""
+    """The percentage of the records, bytes or requests that belong to `top_slot`, or 0 if there are no records."""
 
 
 class SplitPoints(Struct, frozen=True):
@@ -99,12 +99,14 @@ class SplitPointFinder:
             replica.slot_sampler.end_period()
 
     def on_samples_request(self, shard: ShardId) -> dict[int, int]:
-        """Returns the samples of this node's replica of the shard, if it has one. It serves the RPC `SLOT_SAMPLES`."""
+        """Serves `SLOT_SAMPLES`: returns the number of sampled operations in each slot at the local replica, if any."""
         replica = self._registry.local(shard)
         return {} if replica is None else replica.slot_sampler.samples()
 
     def on_points_request(self, _: NodeId, shard: ShardId, respond: Callable[[SplitPoints | None], None]) -> None:
-        """Serves `SPLIT_POINTS`, from the samples of those of the shard's replicas that respond."""
+        """Serves `SPLIT_POINTS`: responds with where the shard is best split. The load is estimated from the sampled
+        operations of the replicas that respond.
+        """
 
         def on_samples(outcomes: dict[NodeId, dict[int, int] | RaftCacheError]) -> None:
             samples: Counter[int] = Counter()

@@ -42,7 +42,7 @@ REPEAT_EVERY_TICKS: Final = 3
 """The ticks after which a closed shard's leader again opens the children that have not responded, and tells all nodes."""
 PROGRESS_EVERY_TICKS: Final = 10
 PROGRESS_STEP_PERCENT: Final = 2
-"""The progress of a copy is written to its job in steps of at least this size, because every node receives each."""
+"""A split's progress is written to its job in steps of at least this size, because each update goes to every node."""
 
 Transform = Callable[[ClusterMetadata], ClusterMetadata]
 UpdateMetadata = Callable[[Transform, Callable[[ClusterMetadata | RaftCacheError], None]], None]
@@ -54,7 +54,7 @@ class ChildOpenProgress:
     """The progress of opening the two children of a closed shard that this node leads."""
 
     next_tick: int = 0
-    """The tick at which the commands and the notice to all nodes are sent again."""
+    """The tick at which the children are again told to open, and all nodes that the parent is closed."""
     opened: set[ShardId] = field(default_factory=set)
     split_copy: SplitCopy | None = None
     """The copy that closed the shard, or None if another leader made it."""
@@ -184,7 +184,7 @@ class Splitter:
                 self._record(shard, split.first_child, partial(with_split_progress, percent=split_copy.percent))
 
     def _record_abort(self, shard: ShardId, split: Split) -> None:
-        """Removes the children of a split that the shard's log has aborted from the cluster metadata."""
+        """Removes the children of `split` from the cluster metadata, once the parent has logged its abort."""
         split_copy = self.split_copies.get(shard)
         failure = (split_copy.failure if split_copy else None) or SplitFailure(f"shard {shard} got another leader")
 
