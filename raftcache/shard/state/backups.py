@@ -41,7 +41,7 @@ another replica.
 BACKUP_COPY_NS: Final = 60_000 * NS_PER_MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 BACKUP_COPY_NS_PER_BYTE: Final = 1_000
-"""The time that each byte of state adds to that timeout: a second per megabyte, a sixteenth of the usual rate."""
+"""The time that each byte of state adds to `BACKUP_COPY_NS`: a second per megabyte, a sixteenth of the usual rate."""
 
 
 @dataclass(slots=True, eq=False)
@@ -163,7 +163,9 @@ class BackupCopies:
     # --- Copying ------------------------------------------------------------------------------------------------------
 
     def _begin_next_backup_copy(self) -> None:
-        """Begins the first pending copy whose replica has caught up, unless one is being made. Impossible ones fail."""
+        """Begins the first pending copy whose replica has caught up, unless one is being made. A copy fails if the disk
+        lacks space for it, or its replica has stopped or lags for too long.
+        """
         for held in self._held.values():
             if self._copying is not None or held.outcome is not None:
                 continue
@@ -185,7 +187,7 @@ class BackupCopies:
                 self._fail(held, "its replica here lags behind the leader")
 
     def _on_flushed(self, held: HeldBackupCopy) -> None:
-        """Starts to copy the flushed state, if it includes `index_min`."""
+        """Starts to copy the replica's flushed state, if that includes the log up to `held.index_min`."""
         machine = held.replica.machine
         flushed = machine.write_back.flushed if machine is not None and self._registry.has_state(held.replica) else None
         if flushed is None or flushed.index < held.index_min:

@@ -53,8 +53,8 @@ FULL_DISK_EVERY_TICKS = 50
 RETAINED_DIVISOR = 8
 """A checkpoint is due when the pages that the previous one retains reach the state's size divided by this."""
 FLUSH_BYTES_FACTOR = 32
-"""How many times its own size flushing a memtable may add to the database's file. In a large state, a small record
-takes 256 bytes in memory and two new pages on disk.
+"""Flushing a memtable may grow the database's file by this many times the memtable's size. In a large state, a small
+record takes 256 bytes in memory and two new pages on disk.
 """
 FREE_SPACE_DIVISOR = 4
 """The retained pages and the unflushed writes of all replicas may take the free disk space divided by this. The rest is

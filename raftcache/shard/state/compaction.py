@@ -97,7 +97,7 @@ class StateCompactor:
             self._lifecycle.on_error(replica, error)
 
     def _on_copied(self, replica: Replica, result: SnapshotFile | RaftCacheError) -> None:
-        """Keeps the finished copy for the switch, or handles the error that prevented it."""
+        """Keeps the finished copy until the replica can switch to it, or handles the error if copying has failed."""
         if isinstance(result, SnapshotFile):
             if replica is self._replica and result.meta.index == self._index and self._snapshot is None:
                 self._snapshot = result

@@ -53,9 +53,9 @@ PAGES_PER_RECORD = 2
 size.
 """
 FREE_SPACE_DIVISOR = 8
-"""A memtable is written once it holds one part in this many of the free space that its state has left."""
+"""A memtable is written once its size reaches its state's free space divided by this."""
 BACKLOG_BYTES = 64 << 10
-"""When more than this many bytes are owed to keep up with applies, slices are larger (`BACKLOG_RECORDS`)."""
+"""When flushing lags behind applied writes by more than this many bytes, it writes `BACKLOG_RECORDS` at a time."""
 BACKLOG_RECORDS = 192
 """The records per slice while the flusher is behind. Several slices block the event loop anyway, so they share a
 commit. Their pages take less than a megabyte.
@@ -93,7 +93,8 @@ class Flusher:
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
         self._backlog_bytes = 0
-        """The bytes that the next slices must write to keep up: twice what applies have added meanwhile."""
+        """The bytes that the next slices must write to keep up. Applied entries add twice what they put in memtables.
+        """
         self._storing: dict[ReplicaId, Replica] = {}
         """The replicas with frozen memtables, in the order in which they are written."""
         self._flush_callbacks: dict[ReplicaId, list[Callable[[], None]]] = {}
@@ -238,8 +239,8 @@ class Flusher:
         """Begins to flush the replica's memtable to LMDB, unless the replica has applied only a part of a log entry: a
         flushed state must be that of one log index.
 
-        In that case the replica goes to the end of the queue. Meanwhile its memtable starts to be stored if it has an
-        emptied range, or else the largest one if the memtables are over their limit.
+        In that case the replica goes to the end of the queue. Meanwhile its memtable is written if it has many adjacent
+        removed keys. Otherwise the largest memtable is written if all together exceed their limit.
         """
         replica.pause_between_entries(machine.mid_entry)
         if not machine.mid_entry:

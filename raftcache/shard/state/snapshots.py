@@ -91,7 +91,9 @@ class SnapshotTransfers:
         return {shard: message for shard, (message, _, _) in self._failures.items()}
 
     def _note_failure(self, shard: ShardId, action: str, error: RaftCacheError) -> None:
-        """Records a failure for `failures`. A repeated one keeps its message, which jobs store in the metadata."""
+        """Records that this node could not make or receive (`action`) a snapshot. A repeated failure keeps its first
+        message, because jobs store that in the cluster metadata.
+        """
         message = f"node {self._registry.node_entry.name} cannot {action} a snapshot of shard {shard}: {error.message}"
         if (known := self._failures.get(shard)) is not None and known[1] is type(error):
             message = known[0]
@@ -157,7 +159,9 @@ class SnapshotTransfers:
             self._transfer(outgoing, outgoing.file, message)
 
     def _is_usable(self, outgoing: _OutgoingSnapshot) -> bool:
-        """Returns whether a kept snapshot is intact, and its replica is current and has the entries that follow it."""
+        """Returns whether a kept snapshot can still be sent: it is intact, its replica was not replaced or removed, and
+        the log has the entries that follow it.
+        """
         replica = outgoing.replica
         current = self._registry.replicas.get(replica.replica_id) is replica
         intact = outgoing.file is not None and not outgoing.file.damage
